@@ -407,7 +407,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "plan-item-not-found": "The plan has no item with this id.",
         "plan-not-found": (
-            "No plan has this name, or it was deleted. `coordq plan open` creates one."
+            "No plan has this name, or it was deleted. `client.plans.open` creates one."
         ),
         "queue-not-found": (
             "No queue has this name. `coordq queue list` shows those that were used."

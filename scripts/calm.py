@@ -19,9 +19,9 @@ import coordq
 from benchmarks.processes import ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure, as_goal_table, describe_machine
-from coordq import clock
-from coordq.fleet.election import get_leader
-from coordq.work.events import Event
+from coordq.base import clock
+from coordq.fleet.supervisor.calls import get_leader
+from coordq.work.tasks.events.model import Event
 
 FAILURES = (
     *(

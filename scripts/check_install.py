@@ -42,7 +42,7 @@ HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
 USES: Final = {
     "etcd": """
 import asyncio
-from coordq.engine.consensus.open_store import open_store
+from coordq.coordination.consensus.open_store import open_store
 status = asyncio.run(open_store("etcd://127.0.0.1:1").status(timeout_s=10))
 assert status.voters[0].state == "unreachable"
 """,
@@ -90,7 +90,7 @@ with coordq.connect() as client:
 """,
     "postgres": """
 import coordq.errors
-from coordq.engine.memory.postgres_store import PostgresStore
+from coordq.coordination.memory.stores.postgres_store import PostgresStore
 try:
     raise SystemExit(PostgresStore("postgres://127.0.0.1:1/memory", "default").identity())
 except coordq.errors.ColdStoreUnreachable as error:
@@ -121,7 +121,7 @@ with coordq.connect() as client:
 """,
     "sentry": """
 import coordq, coordq.testing, sentry_sdk
-from coordq.interfaces.sentry import SentryMiddleware
+from coordq.integrations.sentry import SentryMiddleware
 events = []
 sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=lambda event, hint: events.append(event))
 agent = coordq.Agent("a", middleware=[SentryMiddleware()])

@@ -28,7 +28,7 @@ from rq.version import VERSION
 from benchmarks import report
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
-from coordq import clock
+from coordq.base import clock
 
 RQ, POOL, COORDQ = KINDS = ("rq worker", "rq worker-pool", "coordq worker --rq")
 TURN_JOBS = 25

@@ -22,8 +22,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import coordq
-from coordq import settings
-from coordq.work.events import Event
+from coordq.base import settings
+from coordq.work.tasks.events.model import Event
 
 TASKS = 5_000
 AGENT = """

@@ -17,7 +17,7 @@ from benchmarks.routes.calibration import Calibration, similarity_for, threshold
 from benchmarks.routes.evaluation import RouterEvaluation, evaluate_router
 from benchmarks.routes.labelled_texts import LabelledSet, read_labelled, unknown
 from coordq import CoordqError, SemanticRouter
-from coordq.fleet.semantic.routes_file import read_routes
+from coordq.fleet.routing.routes_file import read_routes
 
 
 def main(words: Sequence[str] | None = None) -> int:

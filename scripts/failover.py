@@ -30,10 +30,11 @@ from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals,
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure, as_goal_table, describe_machine
 from benchmarks.sentinel import BenchmarkSentinelSetup
-from coordq import TaskHandle, clock
+from coordq import TaskHandle
+from coordq.base import clock
 from coordq.errors import CoordqError
-from coordq.fleet.election import LeadershipStatus, get_leader
-from coordq.work.events import Event
+from coordq.fleet.supervisor.calls import LeadershipStatus, get_leader
+from coordq.work.tasks.events.model import Event
 
 TASKS = 10
 BEATS_KNOWN = 3

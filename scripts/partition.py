@@ -51,12 +51,12 @@ from benchmarks.coordination.partition_voters import start_voters
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.sentinel import BenchmarkSentinelSetup, SentinelNode, ServerPlacement
 from benchmarks.split_network import SKIPPED, SplitNetwork, enter
-from coordq import clock
+from coordq.base import clock
+from coordq.coordination.gossip.keyring import new_key
 from coordq.errors import CoordqError
-from coordq.fleet.gossip.keyring import new_key
-from coordq.work.events import Event
-from coordq.work.queue import Queue
-from coordq.work.task import TaskState
+from coordq.work.tasks.events.model import Event
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.queues.calls import Queue
 
 T = TypeVar("T")
 WITHIN_S = 60.0

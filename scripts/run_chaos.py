@@ -16,9 +16,9 @@ from pathlib import Path
 
 from chaos.run import new_seed, run_chaos
 from chaos.settings import ENGINES, ChaosSettings
-from coordq.durations import parse_duration
+from coordq.base.durations import parse_duration
 from coordq.errors import CoordqError, InvalidOption
-from coordq.work.options import DURABILITY
+from coordq.work.tasks.options import DURABILITY
 
 INTERRUPTED = 130
 

@@ -31,15 +31,20 @@ import coordq
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer, cpu_seconds
 from benchmarks.report import Figure, as_goal_table, describe_machine
-from coordq import clock
+from coordq.base import clock
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection, open_async_engine
 from coordq.engine.schema import read_info
 from coordq.errors import CoordqError
-from coordq.fleet.election import get_leader
-from coordq.runtime.worker.heartbeat_schedule import BeatKind, HeartbeatSchedule
-from coordq.work.claim import ClaimRequest, claim, join_routes
-from coordq.work.heartbeat import HeartbeatRequest, brief_heartbeat, heartbeat, read_brief_reply
+from coordq.fleet.supervisor.calls import get_leader
+from coordq.work.tasks.calls.claim import ClaimRequest, claim, join_routes
+from coordq.work.tasks.calls.heartbeat import (
+    HeartbeatRequest,
+    brief_heartbeat,
+    heartbeat,
+    read_brief_reply,
+)
+from coordq.work.worker.heartbeat import BeatKind, HeartbeatSchedule
 
 FAILURES = (
     "worker-suspect",

@@ -7,14 +7,14 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from coordq.ids import new_id
-from coordq.progress import Progress
-from coordq.runtime.executor.executor import Executor
-from coordq.work.claim import Claim
-from coordq.work.finish import TaskOutcome
+from coordq.base.ids import new_id
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.spec import TaskSpec
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.progress import Progress
+from coordq.work.tasks.spec import TaskSpec
+from coordq.work.worker.executor.executor import Executor
 
 
 def claim_of(task: Any, *, attempt: int = 1, args: bytes | None = None, **given: Any) -> Claim:

@@ -26,7 +26,7 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
-from coordq.engine.redis_binary import bundled_binary
+from coordq.engine.embedded.redis_binary import bundled_binary
 from tests.clusters import Cluster
 from tests.levels import forbid_in_quick_tests
 from tests.proxy import LossyProxy

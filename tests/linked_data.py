@@ -8,19 +8,19 @@ from contextlib import suppress
 from functools import partial
 
 from coordq import Client
-from coordq.bus import listener_registry as registry
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
-from coordq.client.operations._sync.audit import Audit
+from coordq.base.ids import child_id, shard_of
 from coordq.errors import NotFound, StaleClaim, suppress_errors
-from coordq.ids import child_id, shard_of
-from coordq.work.claim import Claim
-from coordq.work.enqueue import enqueue
+from coordq.fleet.bus.calls import listener_registry as registry
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.work.handlers.durable_context import SpawnRequest
-from coordq.work.shards.permits import claim_permitted, grant_permits
-from coordq.work.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
 from tests.work.shard_client import claim_request, task_request
-from tests.work.shards.sharded_namespace import ShardedNamespace
+from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
 Readers = dict[str, Callable[[], object]]
 KINDS = (

@@ -144,7 +144,7 @@ LUA_KEYS = {
     "limit-remote:<slot>": (
         "Tasks of other shards that a limit has refused: ZSET, expires; shard 0 only."
     ),
-    "limits": "Limits that are set: HASH, name to text, see lua/lib/limit_slots.lua.",
+    "limits": "Limits that are set: HASH, name to text, see lua/lib/limit_state.lua.",
     "memory:changes": "Ids of memory entries that changed: STREAM, capped.",
     "memory:entry:<entry_id>": (
         "The text and the vector of a memory entry: HASH; that of a hot one expires."
@@ -201,9 +201,9 @@ LUA_KEYS = {
     "reroute:<code_version>": (
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),
-    "schedule:<name>": "A schedule and its last runs: HASH, see lua/work/set_schedule.lua.",
+    "schedule:<name>": "A schedule and its last runs: HASH, see lua/schedules/set.lua.",
     "schedules": "Schedules and when each is next due: ZSET, score in milliseconds.",
-    "shed-nonce:<nonce>": "A call of shard/shed_task that has shed a task: STRING, expires.",
+    "shed-nonce:<nonce>": "A call of shards/shed_task that has shed a task: STRING, expires.",
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
     "signal:<name>": (
         "Signals that are kept for tasks that wait later: ZSET of their numbers, expires."
@@ -220,7 +220,7 @@ LUA_KEYS = {
     ),
     "spent:<slot>": "Units of a budget that are spent: STRING, expires with the period.",
     "store-binding": (
-        "The consensus store that elects the leaders, see lua/lib/store_binding.lua: HASH."
+        "The consensus store that elects the leaders, see lua/lib/election_mode.lua: HASH."
     ),
     "task-summaries:times": (
         "When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."

@@ -6,8 +6,13 @@ from functools import cache
 
 import pytest
 
-from coordq.similarity.embedder import NAMES, Embedder, choose
-from coordq.similarity.sentence_encoder import FILES, MODEL, SentenceEncoder, model_file
+from coordq.fleet.routing.similarity.embedder import NAMES, Embedder, choose
+from coordq.fleet.routing.similarity.sentence_encoder import (
+    FILES,
+    MODEL,
+    SentenceEncoder,
+    model_file,
+)
 from tests.levels import forbid_in_quick_tests
 
 SMALL = "sentence-transformers/all-MiniLM-L6-v2"

@@ -20,7 +20,7 @@ from typing import Any, Self
 
 import redis
 
-from coordq.engine.redis_binary import OLDEST_ON_PATH, bundled_binary, on_path, version_of
+from coordq.engine.embedded.redis_binary import OLDEST_ON_PATH, bundled_binary, on_path, version_of
 from tests.waiting import wait_until
 
 HOST = "127.0.0.1"

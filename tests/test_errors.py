@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from coordq import errors
+from coordq.base.json_fields import read_json
 from coordq.errors import CODES, CoordqError, NotFound, from_code, suppress_errors
-from coordq.json_fields import read_json
-from coordq.work.stored_error import error_body
+from coordq.work.tasks.stored_error import error_body
 
 ROOT = Path(__file__).parents[1]
 CLASSES_MAX = 50

@@ -14,9 +14,9 @@ from typing import Any, Protocol, Self, TypeVar
 import redis
 import redis.asyncio as aredis
 
-from coordq import clock
-from coordq.background_tasks import BackgroundTasks
-from coordq.engine import fake, rejection, replication, schema
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import closed_connection, fake, replication, schema
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import retry_until_connected_async
@@ -246,7 +246,7 @@ class AsyncEngine:
             return await AsyncRedisPyConnection(endpoint, options).open()
         except (redis.RedisError, OSError) as error:
             asked = (error, endpoint.kind, endpoint.options)
-            reason = await asyncio.to_thread(rejection.explain, *asked)
+            reason = await asyncio.to_thread(closed_connection.explain, *asked)
             raise translate(reason, "connect") from error
 
     async def check_not_replaced(self, connection: AsyncServerConnection) -> None:

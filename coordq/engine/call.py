@@ -32,7 +32,7 @@ class Call(Generic[T]):
     """A script call. It is safe to repeat, because every script is idempotent."""
 
     script: str
-    """The script's name, such as "work/claim"."""
+    """The script's name, such as "tasks/claim"."""
     shard: int
     args: tuple[Argument, ...]
     """ARGV; KEYS[1] is always the shard's root."""

@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
-from coordq import settings
+from coordq.base import settings
+from coordq.base.ids import SHARDS_MAX
+from coordq.base.names import check_name
 from coordq.errors import CoordqError, InvalidInput
-from coordq.ids import SHARDS_MAX
-from coordq.names import check_name
 
 DEFAULT_URL: Final = "embedded://"
 DEFAULT_NAMESPACE: Final = "main"
@@ -171,7 +171,7 @@ def _read_query(text: str) -> dict[str, str]:
 
 def _data_directory(path: str) -> str:
     """The directory of an embedded server, in a form that a later `chdir` does not change."""
-    from coordq.engine.embedded_data_dir import default_path
+    from coordq.engine.embedded.data_dir import default_path
 
     if not path:
         return str(default_path())

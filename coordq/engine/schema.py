@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordq import clock
+from coordq.base import clock
+from coordq.base.ids import SHARDS_MAX, allow_earlier_ids
 from coordq.engine.call import Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import SchemaMismatch, UnsafeServer
-from coordq.ids import SHARDS_MAX, allow_earlier_ids
 
 SCHEMA: Final = 2
 OLDEST_SERVER: Final = (6, 2)

@@ -16,7 +16,7 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Final
 
-from coordq import settings
+from coordq.base import settings
 from coordq.errors import CoordqError
 
 _INCLUDE: Final = re.compile(r"^--- @include (\S+)\s*$", re.MULTILINE)
@@ -56,7 +56,7 @@ def lua_root() -> Traversable:
     """The folder of the scripts: COORDQ_LUA_DIR, that of the wheel, or that of a checkout."""
     chosen = settings.get("LUA_DIR")
     if chosen is not None:
-        if not (Path(chosen) / "work").is_dir():
+        if not (Path(chosen) / "tasks").is_dir():
             raise CoordqError(
                 f"COORDQ_LUA_DIR={chosen!r} does not hold coordq's Lua scripts: unset it.",
                 code="script-missing",
@@ -113,7 +113,7 @@ def _read_arguments(header: str) -> tuple[tuple[str, ...], bool]:
 
 @cache
 def load(name: str) -> Script:
-    """The script called `name`, such as "work/claim". Raises CoordqError (script-missing)."""
+    """The script called `name`, such as "tasks/claim". Raises CoordqError (script-missing)."""
     text = _read(name)
     header = _HEADER.match(text)
     if header is None:

@@ -20,7 +20,7 @@ from redis.crc import key_slot
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
-from coordq.clock import monotonic
+from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.redis_url import RedisURL
 
@@ -78,10 +78,10 @@ class EmbeddedLocator:
     """The embedded server of this machine, which is started again if it has died."""
 
     def __init__(self, address: RedisURL) -> None:
-        from coordq.engine import embedded
+        from coordq.engine.embedded import server
 
-        self._ensure = embedded.ensure
-        self._handle = embedded.attach(Path(address.path))
+        self._ensure = server.ensure
+        self._handle = server.attach(Path(address.path))
 
     def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
         """The server's socket."""

@@ -16,9 +16,9 @@ from typing import Any, Protocol, Self, TypeVar
 
 import redis
 
-from coordq import clock
-from coordq.blocking_waits import blocking_call_hook
-from coordq.engine import fake, rejection, replication, schema
+from coordq.base import clock
+from coordq.base.blocking_waits import blocking_call_hook
+from coordq.engine import closed_connection, fake, replication, schema
 from coordq.engine.call import Argument, Call
 from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
@@ -296,7 +296,7 @@ class Engine:
         try:
             return RedisPyConnection(endpoint, options)
         except (redis.RedisError, OSError) as error:
-            reason = rejection.explain(error, endpoint.kind, endpoint.options)
+            reason = closed_connection.explain(error, endpoint.kind, endpoint.options)
             raise translate(reason, "connect") from error
 
     # -- open and close ------------------------------------------------------------------------

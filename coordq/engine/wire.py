@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from hiredis import pack_command
 
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys, scripts
 from coordq.engine.call import Argument, Call, T
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
-from coordq.stored_data import READ_ERRORS
 
 CONNECT_TIMEOUT_S: Final = 3.0
 REPLY_TIMEOUT_S: Final = 10.0

@@ -1,1 +1,1 @@
-"""The fleet: who leads it, who belongs to it, who can be reached."""
+"""Many workers and agents: supervisors, groups of workers, messages, routing and breakers."""

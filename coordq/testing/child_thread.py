@@ -10,14 +10,14 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import closing, suppress
 from typing import Any
 
-from coordq.background_tasks import BackgroundTasks
-from coordq.runtime.executor.child_main import ChildMain
-from coordq.runtime.executor.containment.event_loop import run_until_done
-from coordq.runtime.worker.child_process import ChildProcess
-from coordq.runtime.worker.ipc import IPCConnection
-from coordq.runtime.worker.settings import WorkerSettings
-from coordq.runtime.worker.shared_claim_table import SharedClaimTable
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.handlers.agent import Agent
+from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.executor.child_main import ChildMain
+from coordq.work.worker.executor.containment.event_loop import run_until_done
+from coordq.work.worker.ipc import IPCConnection
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import SharedClaimTable
 
 
 class ChildThread(ChildProcess):

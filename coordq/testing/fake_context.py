@@ -7,19 +7,18 @@ from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
+from coordq.base.ids import child_id, new_id
 from coordq.errors import CoordqError, Refused
-from coordq.ids import child_id, new_id
-from coordq.progress import Progress
-from coordq.work.claim import Claim
-from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.spawn_digest import spawn_digest
+from coordq.work.handlers.spawn import key_reused, spawn_digest
 from coordq.work.handlers.wait_state import SavedState
-from coordq.work.spawn import key_reused
-from coordq.work.spec import TaskSpec
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.progress import Progress
+from coordq.work.tasks.result_refs import ParentOutcome
+from coordq.work.tasks.spec import TaskSpec
 
 T = TypeVar("T")
 _NOT_GIVEN: Final = object()

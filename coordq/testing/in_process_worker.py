@@ -11,18 +11,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self
 
-from coordq.background_tasks import BackgroundTasks
-from coordq.client import arguments
-from coordq.client.async_client import AsyncClient
-from coordq.client.client import Client
+from coordq._sync.client import Client
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.client import AsyncClient
 from coordq.errors import InvalidInput, InvalidOption, WaitTimeout
-from coordq.runtime.worker.child_process import ChildProcess
-from coordq.runtime.worker.ipc import Message
-from coordq.runtime.worker.settings import WorkerSettings, unique_name
-from coordq.runtime.worker.shutdown import ShutdownStage
-from coordq.runtime.worker.worker import Worker
 from coordq.testing.child_thread import ChildThread
 from coordq.work.handlers.agent import Agent
+from coordq.work.process.shutdown import ShutdownStage
+from coordq.work.tasks import arguments
+from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.ipc import Message
+from coordq.work.worker.settings import WorkerSettings, unique_name
+from coordq.work.worker.worker import Worker
 
 LEASE_S: Final = 3600.0
 """Long enough for a stop in the debugger."""

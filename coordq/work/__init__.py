@@ -1,1 +1,1 @@
-"""Work: tasks, claims, retries, dead letters. Pure operations that return a `Call`."""
+"""Tasks and what runs them: handlers, workers, flows, schedules and limits."""

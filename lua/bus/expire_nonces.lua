@@ -3,7 +3,7 @@ bus/expire_nonces: lets the nonces of what listeners have published expire in fi
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         up to 500 owners, see lib/handler_nonces
+ARGV[1...]         up to 500 owners, see lib/publish_deduplication
 
 Returns  1
 ]]

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that begins
                    with ! is remembered for five minutes, for callers that may repeat it much later;
-                   "!<message id>:<channel> <owner>" for longer, see lib/handler_nonces
+                   "!<message id>:<channel> <owner>" for longer, see lib/publish_deduplication
 ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
 ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
@@ -29,7 +29,7 @@ Groups that are gone keep no channel full: see lib/drop_inactive_groups.
 --- @include lib/match_groups
 --- @include lib/delivery_log
 --- @include lib/dead_letter_message
---- @include lib/handler_nonces
+--- @include lib/publish_deduplication
 local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and 300000 or 60000
 local message_id, owner = string.match(ARGV[1], '^!(%w+):%S+ (%S+)$')
 local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])

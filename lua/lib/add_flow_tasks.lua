@@ -1,7 +1,7 @@
 --[[
 lib/add_flow_tasks: writes tasks as steps of a flow, with what they wait for.
 
-Shared by flow/stage_page and flow/add_tasks, whose headers refer to this for the form of steps and edges:
+Shared by flows/stage_page and flows/add_tasks, whose headers refer to this for the form of steps and edges:
 
   amount, then steps, each: id, flags ("-" or letters of lib/propagate_completion), spec, args (a JSON object)
   amount, then pending parents, each: child, all edges, want, early, how many conditions, condition, ...

@@ -55,7 +55,7 @@ local function write_agent(name, agent)
   note_changed(name)
 end
 
--- A consensus store may have an override for an agent that Redis has lost, see consensus/copy_overrides.
+-- A consensus store may have an override for an agent that Redis has lost, see supervisor/copy_overrides.
 local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end

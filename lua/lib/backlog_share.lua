@@ -1,5 +1,5 @@
 --[[
-lib/backlog_share: stores how much of a queue's bounds a shard may fill, see shard/backlog_share.
+lib/backlog_share: stores how much of a queue's bounds a shard may fill, see shards/backlog_share.
 ]]
 -- Returns how much of the bounds this shard may fill; nil when it is the only shard.
 local function get_share(name)

@@ -15,7 +15,7 @@ lib/breaker: reads and changes a circuit breaker, HASH breaker:<subject> on shar
 
 THRESHOLDS: failures, share of calls that must be failures, least calls in the window, slow_ms (0 none),
 share of calls that must be slow, window_ms, recovery_ms, trial calls when half-open.
-`coordq/fleet/breaker/thresholds.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
+`coordq/fleet/breakers/model.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
 written. A breaker that was not written for a day expires, unless it is forced or has its own thresholds.
 ]]
 local THRESHOLDS = '5 0.5 5 0 0.8 60000 30000 3'

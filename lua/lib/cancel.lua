@@ -10,7 +10,7 @@ local function request_cancel(task, reason)
   redis.call('PEXPIRE', key, 60000)
 end
 
--- task: read from its record. Returns what work/cancel_task returns; the caller writes counters and events.
+-- task: read from its record. Returns what tasks/cancel_task returns; the caller writes counters and events.
 local function cancel_task(task, reason)
   if task.state == 'r' then
     if not string.find(task.flags, 'x', 1, true) then

@@ -7,7 +7,7 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   round     of a callback after a retry of its flow: a number that differs for each end
-  signals   JSON: by name, the number of the last kept signal that it has had, see lib/kept_signals
+  signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)

@@ -1,14 +1,14 @@
 --[[
 lib/create_tasks: creates tasks from requests.
 
-Shared by work/enqueue, work/enqueue_shedding and work/fire_schedule, whose headers describe arguments and results.
+Shared by tasks/enqueue, tasks/enqueue_shedding and schedules/fire, whose headers describe arguments and results.
 `requests_at` is the position of on_full, after which the groups follow. `make_room` is nil, or from lib/shed.
 
 A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
 but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
 ]]
 local ARGS_INLINE_MAX = 2048
-local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_slots
+local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_state
 local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
 local records, large_args, room_left, reply
 local written = false
@@ -68,7 +68,7 @@ local function room_in(name)
   return left
 end
 
--- For unique keys whose newer request replaces arguments; made on first use, as lib/limit_slots is.
+-- For unique keys whose newer request replaces arguments; made on first use, as lib/limit_state is.
 local replacements_module = nil
 
 local function get_replacements()

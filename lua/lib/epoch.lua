@@ -8,10 +8,10 @@ STRING epoch-server names the server that stored it. Any other server (a promote
 restart) may have missed elections. Epochs follow the clock, so it raises the epoch to the present time: that refuses
 all leaders that were elected before, until one is elected anew.
 
-On a shard that is bound to a consensus store, only the epoch that consensus/confirm_leader has stored may write.
+On a shard that is bound to a consensus store, only the epoch that supervisor/confirm_leader has stored may write.
 ]]
 --- @include lib/clock
---- @include lib/store_binding
+--- @include lib/election_mode
 -- Lua counts exactly up to 2^53. The limit moves with the clock, so there is always a next epoch.
 local EPOCH_MAX = now_us + 100 * 365 * 86400 * 1000000
 

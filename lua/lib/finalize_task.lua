@@ -8,7 +8,7 @@ The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
 --- @include lib/checkpoints
---- @include lib/limit_slots
+--- @include lib/limit_state
 --- @include lib/retention
 local MAILBOX_TTL_MS = 60000
 local ended_ids = {}

@@ -6,7 +6,7 @@ claimant:<name> stores the last grant under the caller's nonce, so that a caller
 and gets the same tasks.
 ]]
 --- @include lib/cancel
---- @include lib/limit
+--- @include lib/limit_admission
 local function reserve_fences(amount)
   -- must not fail, whatever the key holds: these tasks have left their ready lists already
   local last = redis.pcall('GET', KEYS[1] .. 'fence')

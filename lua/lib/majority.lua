@@ -4,7 +4,7 @@ lib/majority: notes that a process has reached both this shard and a majority of
 --- @include lib/clock
 --- @include lib/event
 --- @include lib/leader_event
---- @include lib/store_binding
+--- @include lib/election_mode
 --- @include lib/end_read_only
 local function note_majority(who, valid_ms)
   redis.call('HSET', BINDING_KEY, 'majority', string.format('%.0f', now + valid_ms))

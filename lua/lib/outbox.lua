@@ -1,8 +1,8 @@
 --[[
 lib/outbox: a transactional outbox, by which a script causes changes on other shards.
 
-An entry is stored together with the change that causes it. Workers and supervisors pass it on with shard/read_outbox
-and shard/apply_outbox, so it takes effect once and in order, whichever of them dies.
+An entry is stored together with the change that causes it. Workers and supervisors pass it on with shards/read_outbox
+and shards/apply_outbox, so it takes effect once and in order, whichever of them dies.
 
   ZSET outbox:<shard>  entries as JSON, [number, kind, argument, ...], all text; scored by their number
   SET outboxes         shards that have entries here

@@ -9,11 +9,11 @@ A plan is a snapshot and a stream of the deltas that were made on it. HASH plan:
   snapshot, size        the id of the snapshot (missing before the first trim), and its bytes
   edits, bytes          what the stream holds
   trim_after            after so many edits the stream is sealed
-  window                see plan/create
+  window                see plans/create
   sealed                exists while the stream takes nothing, until a trim replaces it
   trimmer, trim_until   the id of the snapshot that is being made, and when another replica may try
-  digest...             see plan/compare_digest
-  conflict...           see plan/add_conflicts
+  digest...             see plans/compare_digest
+  conflict...           see plans/add_conflicts
 
 A position is the id of a stream entry. It ends with the time in microseconds, so that a server which lost
 entries in a failover does not give their positions to others.

@@ -13,7 +13,7 @@ Members of ZSET due, scored in milliseconds:
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
   r<flow>   a retry goes on that no client drives, see lib/retry_flow
-  f<flow>   the cancel of a flow goes on, see flow/cancel
+  f<flow>   the cancel of a flow goes on, see flows/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 
 Every claim handles up to 100 of them, and the supervisor does the same when nobody claims. Returns when the

@@ -15,7 +15,7 @@ alternative, a the task whose alternative it is, D delay after its parents, w wh
 A failure has to be handled: by an alternative, by a child that runs after failures, or by a child that continues
 anyway. A child that fails because of it passes it on to its own children. A failure that nothing handles makes the
 flow fail: field unhandled of flow:<id>. The task has the flag b then. If a handler of the flow waits for it after all,
-work/keep_tasks changes that to a: handled, also after a retry. A cancelled step counts as a failure if no other step
+tasks/retain_awaited_tasks changes that to a: handled, also after a retry. A cancelled step counts as a failure if no other step
 decides what follows from it, unless it was spawned (flag j): handlers cancel children that they do not need.
 
 Callbacks have no edges. Option E says at which outcome one runs, s or f, and is x for a task that a callback has
@@ -376,7 +376,7 @@ local function make_flows()
     return true
   end
 
-  -- The due members f<flow> were reached: the callers of flow/cancel have stopped half-way.
+  -- The due members f<flow> were reached: the callers of flows/cancel have stopped half-way.
   function flows.continue_cancels(ids)
     for _, flow in ipairs(ids) do
       local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')

@@ -4,7 +4,7 @@ lib/queue: reads a queue's settings and updates its counters.
 HASH queue:<name>
   settings   "<paused> <strict> <high> <low> <max_bytes>", missing while all are 0, and " 1" behind it
              when tenants do not take turns
-  share      on several shards: "<version> <tasks> <bytes> <locked_until>", see shard/backlog_share
+  share      on several shards: "<version> <tasks> <bytes> <locked_until>", see shards/backlog_share
   wanted     when a producer last found the queue full, in milliseconds
   ready, scheduled, running, bytes (spec and arguments of waiting tasks): current values
   enqueued, started, succeeded, failed, cancelled, retried, reclaimed (expired leases), parked (had to wait for

@@ -8,7 +8,7 @@ member o<child> asks again now and then, in case a failover has lost something.
 Cycles are found by edge chasing: the entry `probe` follows those that wait for a task from shard to shard.
 STRING probed:<search><id> says that a search has been at a task.
 
-lib/suspend includes this, and makes it on first use. shard/apply_outbox handles the entries.
+lib/suspend includes this, and makes it on first use. shards/apply_outbox handles the entries.
 ]]
 local function watch(child, parent, edge, again)
   send_to_shard(parent, 'watch', parent, child, string.sub(edge, 24, 24) == 'w' and 'w' or 'i', again or '')

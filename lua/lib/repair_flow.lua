@@ -20,7 +20,7 @@ local function repair_unfinished_count(flow, open, lost)
   end)
 end
 
--- subject: "<id> <token> <open>", as counted by flow/count_unfinished_page.
+-- subject: "<id> <token> <open>", as counted by flows/count_unfinished_page.
 local function repair_counted_flow(subject)
   local flow, token, open = string.match(subject, '^(%w+) ([^ ]+) (%d+)$')
   if flow and flow_token(flow) == token then repair_unfinished_count(flow, tonumber(open), 0) end

@@ -18,7 +18,7 @@ HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that
   "?<message id>" -> answered | failed, for questions: a later run repeats one that has failed
 STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, fields h and b as of any message, t
   recipients: "*" all others, "-" nobody, or " <name> <name> "; f the speaker
-ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when session/cleanup has to look at it
+ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup has to look at it
 ZSET bus:sessions:of:<name>: open sessions of a participant
 ]]
 local SESSION_FIELDS = { 'state', 'about', 'by', 'opened', 'closed', 'why', 'turn', 'bytes', 'turns', 'most', 'people',

@@ -3,7 +3,7 @@ lib/shared_limits: lets all shards count against the same limits, whose state is
 
 On another shard a claim does not start a limited task, but returns a request:
 "<id> <ticket> <rank> <flags> <queue> <name>[ <option>]...". The ticket is the time in microseconds. The worker passes
-it to shard/grant_permits, and the verdict to shard/claim_permitted. So limits are charged when a worker is about to
+it to shards/grant_permits, and the verdict to shards/claim_permitted. So limits are charged when a worker is about to
 start the task. Everything else goes through lib/outbox; see `handlers`.
 
 A refused task waits on its own shard, and those behind it wait without asking. Shard 0 so knows the first tasks of
@@ -21,7 +21,7 @@ blocks a limit: waiting tasks ask again, and shard 0 checks back on each permit 
   On all
   ZSET limit-invited:<slot>   ids of tasks whose turn it is, scored by when that ends
 
-lib/limit_slots includes this, and makes it on first use.
+lib/limit_state includes this, and makes it on first use.
 ]]
 local INVITED_MS, ASK_AGAIN_MS, CHECK_MS, KEPT_MS = 1000, 5000, 10000, 60000
 local ASKING = '~asking'

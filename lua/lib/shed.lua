@@ -1,5 +1,5 @@
 --[[
-lib/shed: makes room in a full queue by shedding less urgent tasks, see work/enqueue_shedding.
+lib/shed: makes room in a full queue by shedding less urgent tasks, see tasks/enqueue_shedding.
 ]]
 -- Sheds the youngest task of a list; returns its bytes, or nil when the list was empty.
 local function shed_from(queue, list)

@@ -1,7 +1,7 @@
 --[[
 lib/spawn: makes the child of a running task once, however often its handler asks for it.
 
-Shared by work/spawn and flow/add_tasks. A request is "<id>|<fence> <child> <mode> <digest> <key>": the parent's claim,
+Shared by tasks/spawn and flows/add_tasks. A request is "<id>|<fence> <child> <mode> <digest> <key>": the parent's claim,
 the child's id, a (attached) or d (detached), and a digest of the child's name and arguments. A "!" after the mode says
 that another task with the child's unique key is an error, and does not count as the child.
 
@@ -43,7 +43,7 @@ local function continue_child(old)
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
 end
 
--- create(): makes the child, and returns {"ok"}, {"ok", <status of work/enqueue>} or a refusal.
+-- create(): makes the child, and returns {"ok"}, {"ok", <status of tasks/enqueue>} or a refusal.
 -- Returns that, or {"stale"}, {"cancelled"}, {"different", id}. The caller calls flush_changes().
 local function spawn_child(request, create)
   local member, id, mode, strict, digest, name = string.match(request, '^(%S+) (%S+) ([ad])(!?) (%S+) (.*)$')

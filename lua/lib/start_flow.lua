@@ -1,7 +1,7 @@
 --[[
 lib/start_flow: starts a flow whose pages are complete.
 
-Arguments and results are those of flow/start. on_start: nil, or called before the first step can end.
+Arguments and results are those of flows/start. on_start: nil, or called before the first step can end.
 ]]
 --- @include lib/clock
 --- @include lib/record

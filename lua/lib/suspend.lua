@@ -9,8 +9,8 @@ the result ends it; if nothing comes within its option y, it fails. What resumes
 
   tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
             For those of other shards see lib/remote_waits
-  approval  work/resolve_approval
-  signal    work/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/kept_signals
+  approval  tasks/resolve_approval
+  signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/signal_queue
   time      due member z<id>, which is also the timeout of the other waits; the field until says when
 
 Nearly every script includes this and few calls need it, so it is made on first use.
@@ -20,7 +20,7 @@ Nearly every script includes this and few calls need it, so it is made on first 
 
 local function make_waits()
 --- @include lib/cycle
---- @include lib/kept_signals
+--- @include lib/signal_queue
   local WAITS_MAX = 1000
   local NO_EDGE = string.rep('0', 22) .. 'ai'
   local NOTHING_CAME = '{"value":null}'

@@ -13,7 +13,7 @@ limit holds the task back, counts during the call, so that others get theirs. Th
 OWED_MAX turns behind the others.
 
 In a queue with the setting unfair nobody takes turns: the pass of a tenant is the moment of its first task, so
-the oldest task is next. work/set_queue_options writes all passes anew when that changes.
+the oldest task is next. tasks/set_queue_options writes all passes anew when that changes.
 
 Nearly every script includes this and few calls have a tenant, so it is made on first use.
 ]]

@@ -1,7 +1,7 @@
 --[[
 lib/topic: matches topics against patterns.
 
-`*` stands for one word, `**` at the end for any number of words, even none. coordq/topics.py does the same; the two
+`*` stands for one word, `**` at the end for any number of words, even none. coordq/work/handlers/topics.py does the same; the two
 are tested against each other.
 ]]
 local function topic_matches(pattern, topic)

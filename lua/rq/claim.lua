@@ -3,9 +3,9 @@ rq/claim: takes the next job from RQ's queues, makes its task and claims it.
 
 KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use RQ's keys, so they need one server
 
-ARGV[1]  claimant  as in work/claim
-ARGV[2]  id        for the new task; it is also the nonce of work/claim
-ARGV[3]  lease_ms  as in work/claim
+ARGV[1]  claimant  as in tasks/claim
+ARGV[2]  id        for the new task; it is also the nonce of tasks/claim
+ARGV[3]  lease_ms  as in tasks/claim
 ARGV[4]  jobs      prefix of RQ's key of a job
 ARGV[5]  suspended RQ's key that `rq suspend` sets
 ARGV[6...]         queues in order of preference, each:

@@ -8,7 +8,7 @@ ARGV[2]  default   the outcome if none was committed; "": then the claim stays
 
 Returns  the state in which the task has ended (s, f or c) | "open": it has no outcome | "stale": the claim is lost
 
-An outcome is a state's letter, followed by JSON as in work/finish. RQ's transaction for a job's result or failure also
+An outcome is a state's letter, followed by JSON as in tasks/finish. RQ's transaction for a job's result or failure also
 sets STRING rq-outcome:<id>. Whoever claims the task next, after a crash, finds it and does not run the job again.
 ]]
 --- @include lib/clock

@@ -12,9 +12,9 @@ ARGV[6]  hash      RQ's key of the job
 ARGV[7]  dependents RQ's key of the jobs that wait for it
 ARGV[8]  dependencies RQ's key of the jobs that it has waited for
 ARGV[9]  results   RQ's key of the results of its earlier runs
-ARGV[10...]        on_full and one group of one task, as in work/enqueue
+ARGV[10...]        on_full and one group of one task, as in tasks/enqueue
 
-Returns  what work/enqueue returns; the job is deleted only with {"ok", "+"}
+Returns  what tasks/enqueue returns; the job is deleted only with {"ok", "+"}
          {"changed"}  the job is not as it was read, has dependents, or has left its place; nothing was changed
          {"due"}      it is due within 60 s, and a scheduler may be enqueueing it; nothing was changed
 

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
-from coordq import clock
-from coordq.client.client import Client, connect
-from coordq.fleet.agents import registry
-from coordq.fleet.agents.agent_profile import make_profile
-from coordq.fleet.balance.balancer import BalancerCandidate
-from coordq.fleet.balance.factory import KINDS, make_balancer
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat
+from coordq import Client, connect
+from coordq.base import clock
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.balancers.model import BalancerCandidate
+from coordq.fleet.agents.balancers.strategies import KINDS, make_balancer
+from coordq.fleet.agents.model import make_profile
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 
 AGENTS: Final = 1_000
 WORKERS: Final = 50
@@ -69,7 +69,7 @@ def _registered(client: Client) -> Figures:
             for number in numbers
         }
         began = clock.monotonic()
-        client.engine.run(registry.set_hosted_agents(name, profiles))
+        client.engine.run(calls.set_hosted_agents(name, profiles))
         took_s += clock.monotonic() - began
     return {"agents: register 1,000 on 50 workers, ms": took_s * 1000}
 

@@ -8,9 +8,8 @@ from typing import Final
 
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
-from coordq import clock
-from coordq.client.async_client import connect_async
-from coordq.client.client import Client, connect
+from coordq import Client, connect, connect_async
+from coordq.base import clock
 from coordq.errors import BreakerOpen
 from coordq.fleet.topology.access import AccessView
 from coordq.fleet.topology.factory import make_topology

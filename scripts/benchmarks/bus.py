@@ -24,10 +24,10 @@ from benchmarks.messages import (
 )
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
-from coordq import clock
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.receive import Settlement, ack_and_receive, settle_all
-from coordq.client.client import Client, connect
+from coordq import Client, connect
+from coordq.base import clock
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import Settlement, ack_and_receive, settle_all
 
 MESSAGES: Final = 200_000
 """Enough for a second or more, so that the time between the starts of two consumers has little

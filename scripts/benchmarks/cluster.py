@@ -16,8 +16,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures, enqueue
 from benchmarks.workers import RunTimesFile, drain_rate, worker
-from coordq import clock
-from coordq.client.client import connect
+from coordq import connect
+from coordq.base import clock
 from coordq.engine import keys
 from coordq.engine.redis_url import DEFAULT_NAMESPACE
 from coordq.engine.schema import read_info

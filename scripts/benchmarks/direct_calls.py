@@ -6,9 +6,9 @@ from collections.abc import Callable
 from itertools import count
 
 from benchmarks.redis_server import BenchmarkServer
-from coordq.client.client import Client
-from coordq.work.claim import Claim, ClaimRequest, claim, join_routes
-from coordq.work.finish import TaskOutcome, finish
+from coordq import Client
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim, join_routes
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 
 BATCH = 100
 _LEASE_MS = 3_600_000

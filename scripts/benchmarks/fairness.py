@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from benchmarks.direct_calls import claim_tasks, run_all, script_us
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import BULK, PAYLOAD, Figures
-from coordq.client.client import Client, connect
-from coordq.ids import new_id
-from coordq.work.enqueue import TaskRequest, enqueue_many
-from coordq.work.options import DEFAULTS, make_template
-from coordq.work.payload import dump_args
+from coordq import Client, connect
+from coordq.base.ids import new_id
+from coordq.work.tasks.calls.enqueue import TaskRequest, enqueue_many
+from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.payload import dump_args
 
 LARGE, SMALL, EACH = 100_000, 99, 10
 ROUNDS = (SMALL + 1) * EACH

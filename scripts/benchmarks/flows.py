@@ -11,9 +11,9 @@ from benchmarks.direct_calls import BATCH, run_all, script_us
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import PAYLOAD, Figures, enqueue
 from benchmarks.workers import RunTimesFile, worker
-from coordq import clock
-from coordq.client.client import connect
-from coordq.work.flow.flow import Flow
+from coordq import connect
+from coordq.base import clock
+from coordq.work.flows.flow import Flow
 
 TASKS = 10_000
 STAGES = 100

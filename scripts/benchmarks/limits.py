@@ -11,7 +11,7 @@ from itertools import pairwise
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import BULK, Figures
 from benchmarks.workers import RunTimesFile, worker
-from coordq.client.client import connect
+from coordq import connect
 
 WORKERS = 8
 RATE, WINDOW_S = 100, 60

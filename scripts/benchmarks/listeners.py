@@ -12,9 +12,9 @@ from benchmarks.processes import wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures, measure_idle
 from benchmarks.workers import RunTimesFile, drain_rate, worker
-from coordq import clock
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.client.client import Client, connect
+from coordq import Client, connect
+from coordq.base import clock
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 
 MESSAGES: Final = 40_000
 RATE: Final = 1_000

@@ -8,8 +8,8 @@ from statistics import quantiles
 from typing import Any, Final
 
 from benchmarks.raw_redis import RawClient
-from coordq import clock
-from coordq.client.client import Client
+from coordq import Client
+from coordq.base import clock
 
 BATCH: Final = 500
 READ: Final = 100

@@ -11,7 +11,8 @@ import os
 import struct
 from functools import cache
 
-from coordq import Agent, clock, settings
+from coordq import Agent
+from coordq.base import clock, settings
 
 SLOT = struct.Struct("<dI4x")
 agent = Agent("bench")

@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import coordq
-from coordq import Agent, clock, settings
+from coordq import Agent
+from coordq.base import clock, settings
 from coordq.errors import CoordqError
-from coordq.work.events import Event
 from coordq.work.handlers.context import Context
+from coordq.work.tasks.events.model import Event
 
 FOLDER: Final = "PARTITION_FOLDER"
 MARGIN_MS: Final = 200

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NoReturn, Self, TypeVar
 
 from chaos.system import process_tree
-from coordq import clock
+from coordq.base import clock
 
 T = TypeVar("T")
 POLL_S = 0.01

@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from coordq import clock
+from coordq.base import clock
 
 PAYLOAD = b"x" * 100
 PIPE = 500

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.raw_redis import RawClient
-from coordq import clock
-from coordq.engine.redis_binary import find_binary
+from coordq.base import clock
+from coordq.engine.embedded.redis_binary import find_binary
 from coordq.engine.schema import read_info
 
 START_S = 10.0

@@ -12,7 +12,8 @@ from statistics import median
 from typing import Any
 
 from benchmarks.redis_server import machine
-from coordq import __version__, clock
+from coordq import __version__
+from coordq.base import clock
 
 GOALS: Mapping[str, tuple[str, float]] = {
     "enqueue one : raw EVALSHA": (">=", 0.75),

@@ -28,12 +28,12 @@ from benchmarks.routing_data import (
     tuning_set,
 )
 from benchmarks.tasks import Figures
-from coordq import clock
-from coordq.fleet.semantic.cache import RouteCacheOptions
-from coordq.fleet.semantic.decision import RouteDecision
-from coordq.fleet.semantic.router import SemanticRouter
-from coordq.similarity.embedder import Embedder, available, choose
-from coordq.similarity.sentence_encoder import SentenceEncoder
+from coordq.base import clock
+from coordq.fleet.routing.cache import RouteCacheOptions
+from coordq.fleet.routing.model import RouteDecision
+from coordq.fleet.routing.router import SemanticRouter
+from coordq.fleet.routing.similarity.embedder import Embedder, available, choose
+from coordq.fleet.routing.similarity.sentence_encoder import SentenceEncoder
 
 ROUTES: Final = 1_000
 PHRASES: Final = 3

@@ -11,7 +11,7 @@ from typing import Final
 
 from benchmarks.routes.evaluation import matched_route
 from benchmarks.routes.labelled_texts import REQUESTS, LabelledSet, LabelledText, read_labelled
-from coordq.fleet.semantic.router import SemanticRouter
+from coordq.fleet.routing.router import SemanticRouter
 
 _DATA: Final = Path(__file__).with_name("data")
 _PREFIXES: Final = ("", "please: ", "hi, ", "Hello, ", "quick one: ", "as said before, ")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import BULK, Figures, _items
-from coordq.client.client import Client, connect
-from coordq.work.claim import Claim, ClaimRequest, claim, join_routes
-from coordq.work.finish import TaskOutcome, finish
+from coordq import Client, connect
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim, join_routes
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 
 ROUNDS = 100
 BATCH = 20

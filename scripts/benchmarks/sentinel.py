@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, wait_until
 from benchmarks.raw_redis import RawClient
-from coordq.engine.redis_binary import find_binary
+from coordq.engine.embedded.redis_binary import find_binary
 
 MASTER: Final = "bench"
 QUORUM: Final = 2

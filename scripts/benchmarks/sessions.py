@@ -18,7 +18,8 @@ from benchmarks.processes import wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
 from benchmarks.workers import RunTimesFile, worker
-from coordq import Agent, Context, clock, connect, connect_async
+from coordq import Agent, Context, connect, connect_async
+from coordq.base import clock
 
 SHAPES: Final = ((1, 2), (1, 3), (1, 6), (1, 8), (1, 16), (1, 64), (100, 3), (1_000, 3))
 """Sessions at once, and agents in each."""

@@ -20,7 +20,7 @@ from typing import Final
 
 from benchmarks.sentinel import ServerPlacement
 from chaos.system import process_tree
-from coordq import settings
+from coordq.base import settings
 
 SKIPPED: Final = 77
 """The exit code when the program cannot run here, as in automake."""

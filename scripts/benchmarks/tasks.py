@@ -12,10 +12,9 @@ from typing import NamedTuple
 from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer, cpu_seconds, pss_mb
 from benchmarks.workers import RunTimesFile, drain_rate, worker
-from coordq import clock
-from coordq.client.async_client import connect_async
-from coordq.client.client import Client, connect
-from coordq.fleet.election import get_leader
+from coordq import Client, connect, connect_async
+from coordq.base import clock
+from coordq.fleet.supervisor.calls import get_leader
 
 Figures = dict[str, float]
 PAYLOAD = "x" * 100

@@ -17,9 +17,10 @@ from benchmarks.redis_server import BenchmarkServer
 from benchmarks.routes.labelled_texts import LabelledText
 from benchmarks.routing_data import held_out, tuning_set
 from benchmarks.tasks import Figures
-from coordq import Agent, AsyncClient, clock, connect, connect_async
-from coordq.fleet.semantic.router import TOP_MAX
-from coordq.similarity.embedder import available
+from coordq import Agent, AsyncClient, connect, connect_async
+from coordq.base import clock
+from coordq.fleet.routing.router import TOP_MAX
+from coordq.fleet.routing.similarity.embedder import available
 
 TEXTS: Final = 100
 AT_ONCE: Final = 10

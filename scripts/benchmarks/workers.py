@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.noop_worker import SLOT
 from chaos.system import process_tree
-from coordq import clock
+from coordq.base import clock
 
 TIMEOUT_S = 120.0
 _TARGET = Path(__file__).with_name("noop_worker.py")

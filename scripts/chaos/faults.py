@@ -12,7 +12,7 @@ from chaos.fault_schedule import Fault
 from chaos.system import process_tree, redis_servers
 from chaos.system.system_under_test import DRAIN_S, RestartableProcess, SystemUnderTest
 from chaos.workload.listeners import STAND_INS
-from coordq import clock
+from coordq.base import clock
 from coordq.errors import CoordqError
 
 Undo = Callable[[], bool]

@@ -28,7 +28,7 @@ class PlantedBug:
 
 BUGS: Final = {
     "no-fence": PlantedBug(
-        "lua/work/finish.lua",
+        "lua/tasks/finish.lua",
         "elseif leased[i] and task then",
         "elseif task then",
         frozenset({"stale-fence", "ended-twice"}),
@@ -58,13 +58,13 @@ BUGS: Final = {
         frozenset({"flow"}),
     ),
     "early-slot-release": PlantedBug(
-        "lua/lib/limit_slots.lua",
+        "lua/lib/limit_state.lua",
         "return read_or_nil('ZCARD', key('slots:', slot)) or 0",
         "return read_or_nil('ZCOUNT', key('slots:', slot), now - 200, '+inf') or 0",
         frozenset({"limit"}),
     ),
     "lost-slot": PlantedBug(
-        "lua/lib/limit_slots.lua",
+        "lua/lib/limit_state.lua",
         "    if not held then return end\n",
         "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
@@ -92,7 +92,7 @@ BUGS: Final = {
         frozenset({"redelivered"}),
     ),
     "duplicate-turn": PlantedBug(
-        "lua/session/append_turn.lua",
+        "lua/sessions/append_turn.lua",
         "redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])\n",
         "",
         frozenset({"session"}),
@@ -156,13 +156,13 @@ BUGS: Final = {
         frozenset({"descendant"}),
     ),
     "one-answer-for-all-waits": PlantedBug(
-        "coordq/work/handlers/call_counter.py",
+        "coordq/work/handlers/call_site.py",
         "self._count += 1",
         "self._count = 1",
         frozenset({"answer"}),
     ),
     "nonce-without-speaker": PlantedBug(
-        "lua/session/append_turn.lua",
+        "lua/sessions/append_turn.lua",
         "local nonce = speaker .. ' ' .. ",
         "local nonce = ",
         frozenset({"answer"}),
@@ -174,7 +174,7 @@ BUGS: Final = {
         frozenset({"callback"}),
     ),
     "no-other-version": PlantedBug(
-        "coordq/runtime/executor/rerouter.py",
+        "coordq/work/worker/executor/rerouter.py",
         "if one not in tried]",
         "if not tried]",
         frozenset({"failed"}),
@@ -186,19 +186,19 @@ BUGS: Final = {
         frozenset({"unread"}),
     ),
     "plan-drops-delta": PlantedBug(
-        "lua/plan/exchange.lua",
+        "lua/plans/exchange.lua",
         "= append_delta(last, delta)",
         "= append_delta(last, now % 2 == 0 and '' or delta)",
         frozenset({"converged", "edit-lost"}),
     ),
     "plan-repeats-edits": PlantedBug(
-        "coordq/state/plans/replica.py",
+        "coordq/coordination/plans/crdt/replica.py",
         "if not new.has_edit(own.edit.id):",
         "if own.edit.number == 1 or not new.has_edit(own.edit.id):",
         frozenset({"increment"}),
     ),
     "plan-repeats-conflicts": PlantedBug(
-        "lua/plan/add_conflicts.lua",
+        "lua/plans/add_conflicts.lua",
         "redis.call('SADD', ids, ARGV[at]) == 1",
         "redis.call('SADD', ids, ARGV[at]) >= 0",
         frozenset({"conflict"}),

@@ -25,7 +25,7 @@ from chaos.history.history import read_history
 from chaos.report import Report, make_report
 from chaos.settings import ChaosSettings
 from chaos.system.system_under_test import SystemUnderTest
-from coordq import clock
+from coordq.base import clock
 from coordq.errors import CoordqError, InvalidOption
 
 TICK_S: Final = 0.05

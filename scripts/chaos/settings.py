@@ -8,9 +8,9 @@ from typing import Final
 
 from chaos.fault_schedule import BY_NAME, Fault, Targets, schedule
 from chaos.planted_bugs import BUGS
+from coordq.base.number_validation import check_range
 from coordq.errors import InvalidOption
-from coordq.runtime.setting_ranges import check_range
-from coordq.work.options import DURABILITY
+from coordq.work.tasks.options import DURABILITY
 
 ENGINES: Final = ("single", "sentinel")
 FAULT_EVERY_S: Final = 1.3

@@ -11,7 +11,7 @@ import sys
 from coordq.engine import keys
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import CoordqError, StaleEpoch
-from coordq.fleet.leader_events import add_leader_events
+from coordq.fleet.supervisor.calls import add_leader_events
 
 
 def write_as_stale_leader(url: str, namespace: str) -> str:

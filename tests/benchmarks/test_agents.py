@@ -9,7 +9,7 @@ import pytest
 from benchmarks import agents
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
-from coordq.fleet.balance.factory import KINDS
+from coordq.fleet.agents.balancers.strategies import KINDS
 
 pytestmark = pytest.mark.long
 

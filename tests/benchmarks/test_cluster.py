@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.cluster import cluster
-from coordq.client.client import connect
+from coordq import connect
+from coordq.base.ids import new_id
 from coordq.engine import keys
-from coordq.ids import new_id
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ import pytest
 from benchmarks import direct_calls, fairness, flows, limits
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
-from coordq.client.client import connect
-from coordq.work.flow.plan import FlowPlan
+from coordq import connect
+from coordq.work.flows.model import FlowPlan
 
 pytestmark = pytest.mark.long
 

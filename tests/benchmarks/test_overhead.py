@@ -11,7 +11,7 @@ import pytest
 from benchmarks import report
 from benchmarks.coordination import overhead, thousand_agents
 from benchmarks.redis_server import BenchmarkServer
-from tests.consensus.stores import require_etcd
+from tests.coordination.consensus.stores import require_etcd
 
 pytestmark = pytest.mark.long
 

@@ -19,7 +19,7 @@ from benchmarks.coordination.partition_history import (
     read_calls,
 )
 from benchmarks.partition_verdict import PartitionTimes
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 TIMES = PartitionTimes(split=10_000, cut=10_010, healed=20_000)
 LOG = ["a1", "b2", "b12", "a21", "b22"]

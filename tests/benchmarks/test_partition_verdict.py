@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.partition_verdict import PartitionTimes, PartitionVerdict, judge
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 SPLIT, READ_ONLY, HEALED = 10_000, 13_000, 20_000
 TIMES = PartitionTimes(SPLIT, READ_ONLY, HEALED)

@@ -15,12 +15,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from coordq.client.client import Client
+from coordq import Client
 from coordq.errors import NotReplicated, QueueFull, RedisFull, TaskNotFound
-from coordq.work.task import Task
-from tests.runtime.worker_process import WorkerProcess
+from coordq.work.tasks.model import Task
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
+from tests.work.worker.worker_process import WorkerProcess
 
 AGENT = """
     import asyncio

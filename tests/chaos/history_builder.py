@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from chaos.checks.checker import check
 from chaos.history.history import AcknowledgedTask, History, TaskRun
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 A, B = "1k7unajoj0064rnikppl00", "1k7unajoj0064rnikppl01"
 START_MS = 1_000_000

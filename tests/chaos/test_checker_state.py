@@ -21,7 +21,7 @@ from chaos.history.state_history import (
     PlanSync,
     StateHistory,
 )
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 from tests.replicas import Pair
 from tests.waiting import wait_until
 

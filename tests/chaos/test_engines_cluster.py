@@ -11,19 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from coordq import connect_async, new_id
-from coordq.client.client import Client, connect
+from coordq import Client, connect, connect_async, new_id
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import RedisUnreachable
-from coordq.work.enqueue import enqueue
-from coordq.work.events import Event
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.events.model import Event
 from tests.chaos.execution_log import ExecutionLog, Producer
 from tests.clusters import Cluster, SlotMigration
-from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
+from tests.work.worker.worker_process import started
 
 pytestmark = pytest.mark.long
 

@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client, connect
+from coordq import Client, connect
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import TaskNotFound
-from coordq.fleet.election import LeaderCandidate, acquire_leadership
-from coordq.work.enqueue import enqueue, enqueue_many
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
+from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
 from tests.chaos.execution_log import ExecutionLog, Producer
 from tests.lua_keys import lua_key
 from tests.replicas import SentinelGroup, cut, is_master
-from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
+from tests.work.worker.worker_process import started
 
 pytestmark = pytest.mark.integration
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client, connect
+from coordq import Client, connect
 from coordq.errors import RedisFull
 from tests.chaos.execution_log import ExecutionLog, Producer
 from tests.proxy import LossyProxy
-from tests.runtime.worker_process import started
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.worker.worker_process import started
 
 pytestmark = pytest.mark.integration
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import connect
+from coordq import connect
 from coordq.engine.async_engine import AsyncEngine, AsyncRedisPyConnection, open_async_engine
 from coordq.engine.sync_engine import RedisPyConnection, open_engine
 from coordq.errors import RedisUnreachable
-from coordq.work.queue import get_namespace_stats
+from coordq.work.tasks.queues.calls import get_namespace_stats
 from tests.chaos.execution_log import ExecutionLog
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async

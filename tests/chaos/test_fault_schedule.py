@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from chaos.fault_schedule import KINDS, FaultKind, Targets, schedule
 from chaos.settings import ChaosSettings
 from coordq.errors import InvalidOption
+from tests.pages import read_page
 
 
 def test_the_same_seed_plans_the_same_faults() -> None:
@@ -60,7 +59,7 @@ def test_without_supervisors_none_of_their_faults_is_planned() -> None:
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: str(kind.name))
 def test_every_kind_is_documented(kind: FaultKind) -> None:
     """The README explains the short names."""
-    assert f"`{kind.name}`" in Path(__file__).with_name("README.md").read_text()
+    assert f"`{kind.name}`" in read_page("internals/chaos")
     assert kind.effect
 
 

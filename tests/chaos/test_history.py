@@ -22,7 +22,7 @@ from chaos.workload.fenced_resource import FencedResource
 from chaos.workload.flows import FlowProducer, sample_flow
 from chaos.workload.handlers import Recorder
 from chaos.workload.tasks import LIMITS, SHARES, planned_tasks
-from coordq.client.client import Client
+from coordq import Client
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 

@@ -37,9 +37,9 @@ from chaos.workload.messages import (
     planned_message,
 )
 from chaos.workload.self_mailbox import MESSAGES_PER_ROUND, SelfMailbox
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.receive import ack_and_receive, settle_all
-from coordq.client.client import Client
+from coordq import Client
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import ack_and_receive, settle_all
 from tests.waiting import wait_until
 
 MAILBOX = f"{PRODUCER_MAILBOX}0"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import features
-from coordq.client.async_api._sync.base import APIBase
+from coordq.base import features
+from coordq.engine._sync.api_base import APIBase
 from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
 from generate_sync_client import read_sources, sync_modules
 
@@ -24,7 +24,7 @@ def pairs() -> Iterator[tuple[type, type]]:
     """Yields each async class with its sync counterpart, the sync one first."""
     yield TypedHandle, AsyncTypedHandle
     for async_name, sync_name in SYNC_MODULES.items():
-        if async_name.startswith("coordq.engine."):
+        if async_name == "coordq.engine.async_engine":
             continue  # the engines differ by design
         sync_side = importlib.import_module(sync_name)
         for name, kind in vars(importlib.import_module(async_name)).items():

@@ -12,7 +12,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.errors import InvalidOption, is_error
-from tests.client.manual_worker import claim_task, succeed
+from tests.work.manual_worker import claim_task, succeed
 
 pytestmark = pytest.mark.filterwarnings(
     # forking beside threads is what these tests are about

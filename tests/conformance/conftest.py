@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.engine.redis_binary import bundled_binary
+from coordq.engine.embedded.redis_binary import bundled_binary
 from coordq.engine.sync_engine import open_engine
 from tests.clusters import Cluster
 from tests.replicas import SentinelGroup

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from coordq import connect
-from coordq.client.client import Client
-from coordq.client.operations._sync.audit import Audit
+from coordq import Client, connect
 from coordq.engine import keys
-from coordq.work.audit.checks import AuditReport
+from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.tasks.audit.calls import AuditReport
 
 TASKS = 600
 """More than a page."""

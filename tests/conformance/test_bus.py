@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from coordq.causal_clock import CausalContext
-from coordq.client.client import connect
+from coordq import connect
+from coordq.fleet.bus.causal.clock import CausalContext
 from tests.waiting import wait_until
 
 TOPICS = ("orders.created", "orders.paid", "orders.sent", "invoices.made")

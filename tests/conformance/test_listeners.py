@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Client, ConsumerGroup, Context, Retry, connect
-from coordq.client.operations._sync.audit import Audit
 from coordq.errors import AskFailed
 from coordq.testing import InProcessWorker
-from tests.bus.bus_shard import BusShard
+from coordq.work.tasks.audit._sync.api import Audit
+from tests.fleet.bus.bus_shard import BusShard
 from tests.raising import raises_code
 from tests.waiting import wait_until
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordq.client.client import Client, connect
-from coordq.work.schedules import store
+from coordq import Client, connect
+from coordq.work.schedules import calls
 from coordq.work.schedules.occurrences import choose_missed
-from coordq.work.shards.placement import shard_of_schedule
-from coordq.work.task import TaskState
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.shards.placement import shard_of_schedule
 from tests.work.shard_client import ShardClient
 
 
@@ -27,12 +27,12 @@ def test_an_occurrence_fires_once_and_its_outcome_is_recorded(client: Client) ->
     shard_index = shard_of_schedule("s", client.engine.shards)
     shard = ShardClient(client.engine, shard_index)
     shard.execute("ZADD", shard.key("schedules"), shard.now_ms() - 5, "s")
-    (view,) = client.engine.run(store.get_due_schedules(shard_index)).schedules
+    (view,) = client.engine.run(calls.get_due_schedules(shard_index)).schedules
     due_ms = view.next_ms or 0
     found = choose_missed(
         view.schedule, anchor_ms=view.anchor_ms, due_ms=due_ms, now_ms=shard.now_ms()
     )
-    call = store.fire_schedule(
+    call = calls.fire_schedule(
         view,
         shard=shard_index,
         epoch=1,

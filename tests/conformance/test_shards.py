@@ -12,8 +12,8 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow, new_id
+from coordq.base.ids import shard_of
 from coordq.errors import InvalidOption, TaskNotFound
-from coordq.ids import shard_of
 from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from coordq.client.async_client import connect_async
-from coordq.client.client import Client, connect
+from coordq import Client, connect, connect_async
+from coordq.base.ids import new_id, shard_of
 from coordq.engine import keys, replication
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import (
@@ -27,12 +27,11 @@ from coordq.errors import (
     TaskNotFound,
     WaitTimeout,
 )
-from coordq.ids import new_id, shard_of
-from coordq.work.claim import claim as claim_call
-from coordq.work.enqueue import enqueue
-from coordq.work.finish import TaskOutcome
-from coordq.work.heartbeat import HeartbeatRequest, brief_heartbeat, heartbeat
-from coordq.work.task import TaskState
+from coordq.work.tasks.calls.claim import claim as claim_call
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, brief_heartbeat, heartbeat
+from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from coordq.client.client import connect
-from coordq.ids import new_id
-from coordq.work.enqueue import enqueue_many
+from coordq import connect
+from coordq.base.ids import new_id
+from coordq.work.tasks.calls.enqueue import enqueue_many
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
 WEIGHTS = {"a": 1.0, "b": 2.5, "c": 0.3}

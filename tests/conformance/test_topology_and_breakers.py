@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.client.client import connect
+from coordq import connect
 from coordq.errors import BreakerOpen, Conflict
-from tests.fleet.breaker.breaker_helpers import (
+from tests.fleet.breakers.breaker_helpers import (
     pass_time,
     read_breaker,
     report_calls,

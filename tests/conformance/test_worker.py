@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from coordq import connect
-from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
+from tests.work.worker.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.integration
 

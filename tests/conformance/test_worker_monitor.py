@@ -6,16 +6,16 @@ import asyncio
 import json
 
 import coordq
-from coordq.client.async_client import AsyncClient
+from coordq import AsyncClient
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import ReadOnly
-from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
-from coordq.runtime.supervisor.settings import SupervisorSettings
-from coordq.runtime.supervisor.term import LeadershipTerm
-from coordq.runtime.supervisor.worker_monitor import CPU_SHARE, WorkerMonitor
-from coordq.work.events import Event, read_entry
-from coordq.work.heartbeat import HeartbeatReply, HeartbeatRequest, heartbeat
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership, publish_epoch
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.services.worker_monitor import CPU_SHARE, WorkerMonitor
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.tasks.calls.heartbeat import HeartbeatReply, HeartbeatRequest, heartbeat
+from coordq.work.tasks.events.model import Event, read_entry
 from tests.proxy import LossyProxy
 
 HEARTBEAT_MS = 60_000

@@ -12,22 +12,22 @@ from typing import Self
 import redis
 
 import coordq
-from coordq.engine import embedded_watchdog
-from coordq.engine.embedded import ServerHandle
+from coordq.engine.embedded import watchdog
+from coordq.engine.embedded.server import ServerHandle
 from tests.waiting import wait_until
 
 ROOT = Path(coordq.__file__).parents[1]
 RUNTIME_FILES = {
-    embedded_watchdog.START,
-    embedded_watchdog.CLIENTS,
-    embedded_watchdog.SERVER,
-    embedded_watchdog.SOCKET,
+    watchdog.START,
+    watchdog.CLIENTS,
+    watchdog.SERVER,
+    watchdog.SOCKET,
 }
 
 ATTACH = """
 import sys
 from pathlib import Path
-from coordq.engine.embedded import attach
+from coordq.engine.embedded.server import attach
 handle = attach(Path(sys.argv[1]))
 print(handle.pid, flush=True)
 sys.stdin.read()
@@ -36,7 +36,7 @@ sys.stdin.read()
 FORK = """
 import os, sys
 from pathlib import Path
-from coordq.engine.embedded import attach
+from coordq.engine.embedded.server import attach
 handle = attach(Path(sys.argv[1]))
 if os.fork():
     handle.close()
@@ -48,7 +48,7 @@ sys.stdin.read()
 ATTACH_AS_NOBODY = """
 import os, sys
 from pathlib import Path
-from coordq.engine.embedded import attach
+from coordq.engine.embedded.server import attach
 from coordq.errors import RedisUnreachable
 if os.geteuid() == 0:
     os.setuid(65534)
@@ -122,10 +122,10 @@ def is_gone(path: Path) -> bool:
 
 def kill_server(handle: ServerHandle) -> None:
     os.kill(handle.pid, signal.SIGKILL)
-    lock = str(handle.path / embedded_watchdog.SERVER)
-    wait_until(lambda: not embedded_watchdog.is_locked(lock), what="the server is dead")
+    lock = str(handle.path / watchdog.SERVER)
+    wait_until(lambda: not watchdog.is_locked(lock), what="the server is dead")
 
 
 def is_stopping(path: Path) -> bool:
     """Whether `start.lock` is handle; without clients only the watchdog can hold it."""
-    return embedded_watchdog.is_locked(str(path / embedded_watchdog.START))
+    return watchdog.is_locked(str(path / watchdog.START))

@@ -9,8 +9,8 @@ import pytest
 
 from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
 from coordq.errors import QueueFull, RedisUnreachable
-from coordq.work.enqueue import enqueue, enqueue_many
-from coordq.work.queue import get_namespace_stats, set_queue_options
+from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
+from coordq.work.tasks.queues.calls import get_namespace_stats, set_queue_options
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.servers import Server

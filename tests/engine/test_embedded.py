@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq.engine import embedded_watchdog
-from coordq.engine.embedded import attach, ensure
+from coordq.engine.embedded import watchdog
+from coordq.engine.embedded.server import attach, ensure
 from tests.engine.embedded_helpers import (
     ATTACH_WITH_SIGNALS_BLOCKED,
     FORK,
@@ -135,7 +135,7 @@ def test_consecutive_commands_use_the_same_server(data_dir: Path) -> None:
     This holds within `LINGER_S`, so the test tries again if the machine stalled for longer.
     """
     first, second, away_s = reattach(data_dir)
-    while away_s >= embedded_watchdog.LINGER_S:
+    while away_s >= watchdog.LINGER_S:
         first, second, away_s = reattach(data_dir)
 
     assert second == first
@@ -252,10 +252,10 @@ def test_a_removed_directory_does_not_keep_the_server_alive(data_dir: Path) -> N
 def test_files_left_by_a_crash_do_not_prevent_a_start(data_dir: Path) -> None:
     """There are stale locks, a dead socket, and a pid that now belongs to another process."""
     data_dir.mkdir(0o700)
-    for name in (embedded_watchdog.START, embedded_watchdog.CLIENTS, embedded_watchdog.SERVER):
+    for name in (watchdog.START, watchdog.CLIENTS, watchdog.SERVER):
         (data_dir / name).write_text(f"{os.getpid()}\n")
     with socket.socket(socket.AF_UNIX) as stale:
-        stale.bind(os.fspath(data_dir / embedded_watchdog.SOCKET))
+        stale.bind(os.fspath(data_dir / watchdog.SOCKET))
     with attach(data_dir) as handle, connect_to(handle) as connection:
         assert connection.ping()
         assert handle.pid != os.getpid()

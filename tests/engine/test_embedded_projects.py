@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import coordq
-from coordq import settings
+from coordq.base import settings
 from coordq.engine.redis_url import parse
 
 pytestmark = pytest.mark.integration

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from coordq.engine import embedded_watchdog, redis_binary
-from coordq.engine.embedded import attach, ensure, find_binary
-from coordq.engine.embedded_data_dir import default_path, prepare
-from coordq.engine.redis_binary import bundled_binary
+from coordq.engine.embedded import redis_binary, watchdog
+from coordq.engine.embedded.data_dir import default_path, prepare
+from coordq.engine.embedded.redis_binary import bundled_binary
+from coordq.engine.embedded.server import attach, ensure, find_binary
 from coordq.errors import RedisUnreachable
 from tests.engine.embedded_helpers import (
     ATTACH,
@@ -355,7 +355,7 @@ def test_a_hanging_server_is_named_by_its_pid(data_dir: Path) -> None:
 def test_waiting_for_a_start_by_another_process_times_out(data_dir: Path) -> None:
     """Waiting is bounded, whatever the other process does."""
     data_dir.mkdir(0o700)
-    lock = embedded_watchdog.try_start_lock(str(data_dir))
+    lock = watchdog.try_start_lock(str(data_dir))
     assert lock is not None
     try:
         with raises_code(
@@ -363,7 +363,7 @@ def test_waiting_for_a_start_by_another_process_times_out(data_dir: Path) -> Non
         ):
             attach(data_dir, timeout=0.1)
     finally:
-        embedded_watchdog.unlock(lock)
+        watchdog.unlock(lock)
 
 
 def test_a_server_that_is_loading_is_waited_for(

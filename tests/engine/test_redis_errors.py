@@ -18,7 +18,7 @@ from coordq.errors import (
     is_error,
 )
 
-SCRIPT = "work/claim"
+SCRIPT = "tasks/claim"
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import ReadOnly, RedisUnreachable
-from coordq.work.enqueue import enqueue
+from coordq.work.tasks.calls.enqueue import enqueue
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request

@@ -13,7 +13,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import InvalidOption, NotReplicated
-from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue, enqueue_many
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue, enqueue_many
 from tests.proxy import LossyProxy
 from tests.replicas import Pair, cut, resume_replication
 from tests.work.shard_client import ShardClient, task_request

@@ -135,14 +135,14 @@ def test_names_lists_scripts_and_no_libraries() -> None:
     """`coordq doctor` checks this list."""
     names = scripts.names()
 
-    assert {"engine/hello", "work/claim", "work/finish"} <= set(names)
+    assert {"engine/hello", "tasks/claim", "tasks/finish"} <= set(names)
     assert not any(name.startswith("lib/") for name in names)
     assert len({load(name).sha for name in names}) == len(names)
 
 
 def test_a_call_is_packed_as_evalsha_and_whole_as_eval() -> None:
     """The first carries 40 bytes for the script, the second all of it."""
-    call: Call[None] = Call("work/unregister_worker", 3, ("w1",), lambda _: None)
+    call: Call[None] = Call("tasks/unregister_worker", 3, ("w1",), lambda _: None)
     encoder = CommandEncoder("ns")
 
     assert encoder.pack(call).startswith(b"*5\r\n$7\r\nEVALSHA\r\n$40\r\n")
@@ -152,7 +152,7 @@ def test_a_call_is_packed_as_evalsha_and_whole_as_eval() -> None:
 
 def test_half_a_surrogate_pair_is_refused_when_packed() -> None:
     """It is not Unicode, and cannot be sent."""
-    call: Call[None] = Call("work/unregister_worker", 0, ("\ud800",), lambda _: None)
+    call: Call[None] = Call("tasks/unregister_worker", 0, ("\ud800",), lambda _: None)
 
     with pytest.raises(InvalidArguments):
         CommandEncoder("ns").pack(call)
@@ -166,11 +166,11 @@ def test_the_scripts_may_come_from_another_folder(
     """A copy with a bug planted in it is tried without touching the product."""
     copy = tmp_path / "lua"
     shutil.copytree(Path(__file__).parents[2] / "lua", copy)
-    (copy / "work/unregister_worker.lua").write_text(HEADER + "return 'from elsewhere'\n")
+    (copy / "tasks/unregister_worker.lua").write_text(HEADER + "return 'from elsewhere'\n")
     monkeypatch.setenv("COORDQ_LUA_DIR", str(copy))
     monkeypatch.setattr(scripts, "lua_root", scripts.lua_root.__wrapped__)
 
-    assert load("work/unregister_worker").source == "return 'from elsewhere'\n"
+    assert load("tasks/unregister_worker").source == "return 'from elsewhere'\n"
 
 
 def test_a_folder_without_scripts_is_refused(
@@ -181,4 +181,4 @@ def test_a_folder_without_scripts_is_refused(
     monkeypatch.setattr(scripts, "lua_root", scripts.lua_root.__wrapped__)
 
     with raises_code("script-missing", match="COORDQ_LUA_DIR"):
-        load("work/unregister_worker")
+        load("tasks/unregister_worker")

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 import pytest
 import redis
 
+from coordq.base.ids import new_id
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.redis_url import parse
 from coordq.engine.server_discovery import ClusterLocator, StaticLocator, make_locator
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import RedisUnreachable
-from coordq.ids import new_id
-from coordq.work.enqueue import enqueue
+from coordq.work.tasks.calls.enqueue import enqueue
 from tests.clusters import Cluster
 from tests.replicas import SentinelGroup
 from tests.waiting import wait_until

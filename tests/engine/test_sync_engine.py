@@ -16,8 +16,8 @@ import pytest
 from coordq.engine.call import Call, blocking
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import QueueFull, ReadOnly, RedisUnreachable
-from coordq.work.enqueue import enqueue, enqueue_many
-from coordq.work.queue import set_queue_options
+from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
+from coordq.work.tasks.queues.calls import set_queue_options
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.servers import Server

@@ -8,9 +8,9 @@ import shlex
 import click
 import pytest
 
-from coordq.engine.consensus.store_url import parse_store_url
+from coordq.coordination.consensus.store_url import parse_store_url
 from coordq.interfaces.cli.root import cli
-from tests.interfaces.conftest import Shell
+from tests.fixtures.commands import Shell
 
 
 def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:

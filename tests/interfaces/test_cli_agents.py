@@ -7,11 +7,11 @@ import shlex
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.fleet.agents import registry
-from coordq.fleet.agents.agent_profile import make_profile
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.model import make_profile
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from tests.fixtures.commands import Shell
 
 WORDS = (
     "--role reviewer --capability python --capability http --task review --interests rail "
@@ -26,7 +26,7 @@ def host_agents(client: Client, worker: str, *agents: str) -> None:
     info["agents"] = [{"name": name, "role": "", "tasks": []} for name in agents]
     client.engine.run(heartbeat(0, HeartbeatRequest(worker, (), json.dumps(info).encode())))
     profiles = {name: make_profile(name, persona="You serve.") for name in agents}
-    client.engine.run(registry.set_hosted_agents(worker, profiles))
+    client.engine.run(calls.set_hosted_agents(worker, profiles))
 
 
 def test_register_passes_all_options(shell: Shell, client: Client) -> None:

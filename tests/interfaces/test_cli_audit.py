@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 
 WRONG = "it was ready, but in no ready list"
 

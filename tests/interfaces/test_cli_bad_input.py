@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 from tests.servers import Server
 
 Stored = Callable[[], dict[bytes, bytes]]
@@ -265,7 +265,7 @@ def test_redis_with_eviction_is_refused(new_server: Callable[..., Server], names
 
 def test_unexpected_errors_are_one_line(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """COORDQ_DEBUG adds the traceback."""
-    monkeypatch.setattr("coordq.client.client.connect", lambda *_a, **_k: 1 / 0)
+    monkeypatch.setattr("coordq.connection.connect", lambda *_a, **_k: 1 / 0)
     result = shell("list")
 
     assert result.exit_code == 1

@@ -6,9 +6,9 @@ import shlex
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.fleet.breaker.store import CallReport, record_calls
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.breakers.calls import CallReport, record_calls
+from tests.fixtures.commands import Shell
 
 
 @pytest.fixture

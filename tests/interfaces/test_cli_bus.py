@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from tests.fixtures.commands import Shell
 
 
 def test_publish_sends_body_and_options(shell: Shell, client: Client) -> None:

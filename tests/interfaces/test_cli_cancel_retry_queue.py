@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 
 DeadLetter = Callable[..., str]
 Stored = Callable[[], dict[bytes, bytes]]

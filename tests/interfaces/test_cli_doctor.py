@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.interfaces.doctor import server_checks
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.interfaces.cli.doctor import server_checks
+from tests.fixtures.commands import Shell
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 

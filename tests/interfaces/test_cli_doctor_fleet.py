@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.clock import now_ms
-from coordq.fleet.election import LeaderCandidate, acquire_leadership
-from coordq.interfaces.doctor import fleet_checks
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.base.clock import now_ms
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
+from coordq.interfaces.cli.doctor import fleet_checks
+from tests.fixtures.commands import Shell
 
 SETTINGS = {"lease_s": 60.0, "audit_every_s": 60.0}
 

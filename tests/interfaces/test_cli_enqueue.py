@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.durations import parse_duration
+from coordq import Client
+from coordq.base.durations import parse_duration
+from coordq.base.ids import is_id, new_id
 from coordq.errors import InvalidArguments
-from coordq.ids import is_id, new_id
 from coordq.interfaces.cli.task_arguments import parse_value, read_arguments
-from tests.interfaces.conftest import Shell, end
+from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
 
 Stored = Callable[[], dict[bytes, bytes]]

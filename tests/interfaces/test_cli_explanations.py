@@ -13,8 +13,8 @@ import pytest
 from coordq import Agent, Client, Context, Flow, Reject
 from coordq.errors import FlowFailed
 from coordq.testing import run_burst
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat
-from tests.interfaces.conftest import Shell, end
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from tests.fixtures.commands import Shell, end
 from tests.interfaces.test_cli_init_worker_dev_top import running
 
 PRINTING = """

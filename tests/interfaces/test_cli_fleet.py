@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import Client
+from coordq import Client
 from coordq.engine import keys
-from coordq.fleet.spawner_registry import inbox_name, list_spawners, register_spawner
-from tests.interfaces.conftest import Shell
+from coordq.fleet.supervisor.spawner_registry import inbox_name, list_spawners, register_spawner
+from tests.fixtures.commands import Shell
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 

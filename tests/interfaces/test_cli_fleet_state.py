@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.fleet.election import LeaderCandidate, acquire_leadership
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat
-from tests.consensus.fleet.binding import URL, confirmation, expire_leader
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from tests.coordination.consensus.fleet.binding import URL, confirmation, expire_leader
+from tests.fixtures.commands import Shell
 
 INFO = {"zone": "rack-1", "beat_ms": 2000, "lease_ms": 10_000, "incarnation": 3}
 

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Flow
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell, end
+from coordq import Client, Flow
+from tests.fixtures.commands import Shell, end
 
 YAML = """
 name: audit

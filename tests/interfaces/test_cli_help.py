@@ -11,9 +11,9 @@ import pytest
 
 import coordq
 from coordq.interfaces.cli.click_base import LazyGroup, all_commands
+from coordq.interfaces.cli.fleet.status import fleet_command
 from coordq.interfaces.cli.root import cli
-from coordq.interfaces.cli.workers.fleet import fleet_command
-from tests.interfaces.conftest import Shell
+from tests.fixtures.commands import Shell
 
 COMMAND_FLAGS = {
     "enqueue": "--queue --priority --delay --at --unique --unique-for --on-duplicate "

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 import coordq
-from coordq import file_reader
-from tests.interfaces.conftest import Shell
+from coordq.base import file_reader
+from tests.fixtures.commands import Shell
 
 FILES = {
     "aliases.yaml": ("a: &a [x, x]\nb: [*a, *a]", "line 2: aliases"),

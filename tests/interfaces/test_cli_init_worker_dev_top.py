@@ -18,10 +18,10 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.clock import monotonic
-from coordq.fleet.election import SupervisorInfo, get_leader
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.base.clock import monotonic
+from coordq.fleet.supervisor.calls import SupervisorInfo, get_leader
+from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

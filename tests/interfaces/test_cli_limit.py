@@ -6,8 +6,8 @@ import shlex
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 
 
 def test_set_passes_all_options(shell: Shell, client: Client) -> None:

@@ -9,19 +9,24 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.durations import format_duration
+from coordq import Client
+from coordq.base.durations import format_duration
 from coordq.engine import keys
-from coordq.interfaces.cli.tasks.list_show import new_lines
-from coordq.interfaces.views.live import sparkline
-from coordq.interfaces.views.table import fitting_columns
-from coordq.interfaces.views.tasks import QUEUE_COLUMNS, TASK_COLUMNS, WORKER_COLUMNS, worker_rows
-from coordq.interfaces.views.text_format import format_size, json_text, printable
-from coordq.work.finish import TaskOutcome, finish
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat
-from coordq.work.queue import WorkerView
-from coordq.work.task_output import append_output
-from tests.interfaces.conftest import Shell, end
+from coordq.interfaces.cli.views.live import sparkline
+from coordq.interfaces.cli.views.table import fitting_columns
+from coordq.interfaces.cli.views.tasks import (
+    QUEUE_COLUMNS,
+    TASK_COLUMNS,
+    WORKER_COLUMNS,
+    worker_rows,
+)
+from coordq.interfaces.cli.views.text_format import format_size, json_text, printable
+from coordq.interfaces.cli.work.tasks.list_show import new_lines
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
+from coordq.work.tasks.calls.task_data import append_output
+from coordq.work.tasks.queues.calls import WorkerView
+from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
 
 

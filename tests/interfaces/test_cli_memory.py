@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 
 UNKNOWN = "0" * 32
 
@@ -38,7 +38,7 @@ def test_add_stores_every_option(shell: Shell, client: Client) -> None:
 
 def test_the_commands_of_the_guide_run(shell: Shell) -> None:
     """People paste them."""
-    guide = (Path(__file__).parents[2] / "coordq/state/memory/README.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/agents/memory.md").read_text()
     block = guide.split("## From a shell")[1].split("```")[1]
 
     for line in block.splitlines()[1:]:

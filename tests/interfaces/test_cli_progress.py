@@ -6,15 +6,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from coordq import Flow
-from coordq.client.client import Client
+from coordq import Client, Flow
+from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.ids import shard_of
-from coordq.progress import make_progress
-from coordq.work.claim import Claim
-from coordq.work.task_output import append_output
-from tests.client.manual_worker import claim_task, fail, succeed
-from tests.interfaces.conftest import Shell
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.task_data import append_output
+from coordq.work.tasks.progress import make_progress
+from tests.fixtures.commands import Shell
+from tests.work.manual_worker import claim_task, fail, succeed
 
 
 def make_flow() -> Flow:

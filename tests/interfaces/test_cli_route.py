@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from tests.fixtures.commands import Shell
 
 ROUTES = """
 routes:

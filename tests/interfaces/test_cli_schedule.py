@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.interfaces.views.schedules import when
-from coordq.work.schedules.schedule import make_schedule
-from tests.interfaces.conftest import Shell, end
+from coordq import Client
+from coordq.interfaces.cli.views.schedules import when
+from coordq.work.schedules.model import make_schedule
+from tests.fixtures.commands import Shell, end
 
 
 def test_add_passes_all_options(shell: Shell, client: Client) -> None:

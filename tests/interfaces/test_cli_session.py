@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.client.async_api._sync.sessions import Session
-from coordq.client.client import Client
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.sessions._sync.api import Session
+from tests.fixtures.commands import Shell
 
 NOBODY = "0" * 22
 

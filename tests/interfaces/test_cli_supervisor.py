@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.client import Client
-from coordq.fleet.election import LeadershipStatus, get_leader
-from tests.interfaces.conftest import Shell
+from coordq import Client
+from coordq.fleet.supervisor.calls import LeadershipStatus, get_leader
+from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
 Stored = Callable[[], dict[bytes, bytes]]

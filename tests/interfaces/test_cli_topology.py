@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.client import Client
+from coordq import Client
 from coordq.fleet.topology.factory import make_topology
-from coordq.interfaces.views.topology import draw
-from tests.interfaces.conftest import Shell
+from coordq.interfaces.cli.views.topology import draw
+from tests.fixtures.commands import Shell
 
 
 def test_set_passes_all_options(shell: Shell, client: Client) -> None:

@@ -7,15 +7,13 @@ import json
 
 import pytest
 
-from coordq import Flow
-from coordq.client.client import Client
-from coordq.fleet.election import LeaderCandidate, acquire_leadership
-from coordq.fleet.leader_events import add_leader_events
-from coordq.interfaces.views.events import sentence
-from coordq.work.events import EVENTS, Event
-from coordq.work.finish import TaskOutcome, finish
-from coordq.work.heartbeat import HeartbeatRequest, heartbeat, reclaim_expired, release
-from tests.interfaces.conftest import Shell, end
+from coordq import Client, Flow
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership, add_leader_events
+from coordq.interfaces.cli.views.events import sentence
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat, reclaim_expired, release
+from coordq.work.tasks.events.model import EVENTS, Event
+from tests.fixtures.commands import Shell, end
 
 
 def printed_events(shell: Shell) -> list[tuple[str, str, str]]:
@@ -119,7 +117,7 @@ def elect_leader(client: Client) -> int:
 
 def test_top_shows_leader_health_and_rates(shell: Shell, client: Client) -> None:
     """Missing rates are shown as "-"."""
-    from coordq.fleet.leader_reports import set_leader_report
+    from coordq.fleet.supervisor.calls import set_leader_report
 
     epoch = elect_leader(client)
     for name, zone in (("w1", "a"), ("w2", "b")):
@@ -166,7 +164,7 @@ def test_dashboard_shows_the_leader(client: Client) -> None:
     """Without a terminal."""
     from rich.console import Console
 
-    from coordq.interfaces.views.live import TerminalDashboard
+    from coordq.interfaces.cli.views.live import TerminalDashboard
 
     elect_leader(client)
     console = Console(width=120, file=io.StringIO(), record=True)

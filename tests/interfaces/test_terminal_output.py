@@ -10,12 +10,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from coordq.client.client import Client
-from coordq.interfaces.views.table import print_rich, table
-from coordq.interfaces.views.tasks import TASK_COLUMNS
-from coordq.interfaces.views.text_format import json_text
-from coordq.terminal import write_lines
-from tests.interfaces.conftest import Shell, end
+from coordq import Client
+from coordq.base.terminal import write_lines
+from coordq.interfaces.cli.views.table import print_rich, table
+from coordq.interfaces.cli.views.tasks import TASK_COLUMNS
+from coordq.interfaces.cli.views.text_format import json_text
+from tests.fixtures.commands import Shell, end
 
 Capture = pytest.CaptureFixture[str]
 HOSTILE = "x\x1b]0;title\x07\x9b2J\u202e\r\nFORGED\t[/bold]"

@@ -22,7 +22,7 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
         r"(?<!group\.)\bcreate_task\b|\bensure_future\b|asyncio\.Task\(|\b(Thread|Timer)\("
         r"|\((threading\.)?Thread\):|\bstart_new_thread\b"
     )
-    imports_no_coordq = {"engine/embedded_watchdog.py"}
+    imports_no_coordq = {"engine/embedded/watchdog.py"}
 
     assert files_with(starts) - imports_no_coordq == {"background_tasks.py"}
 
@@ -32,12 +32,12 @@ def test_only_read_json_parses_stored_json() -> None:
     read_nothing_stored = {
         "file_reader.py",
         "interfaces/cli/task_arguments.py",
-        "runtime/executor/isolated_main.py",
-        "runtime/executor/isolated_process.py",
-        "runtime/logs.py",
+        "work/worker/executor/isolated_main.py",
+        "work/worker/executor/isolated_process.py",
+        "work/process/logs.py",
         "similarity/word_vectors.py",
-        "work/handlers/type_codec.py",
-        "work/payload.py",
+        "work/tasks/type_codec.py",
+        "work/tasks/payload.py",
     }
 
     assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"json_fields.py"}

@@ -17,12 +17,15 @@ import click
 import pytest
 
 import coordq
-from coordq import errors, features
-from coordq.engine import agent_keys, bus_keys, keys, plan_keys
-from coordq.engine.memory import memory_keys
-from coordq.engine.verdicts import verdict_keys
+from coordq import errors
+from coordq.base import features
+from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.verdicts import keys as verdict_keys
+from coordq.engine import agent_keys, keys
+from coordq.fleet.bus import keys as bu_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
-from coordq.work.task import NEXT, TERMINAL
+from coordq.work.tasks.model import NEXT, TERMINAL
 from tests.lua_keys import LUA_KEYS
 
 ROOT = Path(__file__).parents[2]
@@ -40,8 +43,8 @@ DOCUMENTS = sorted(
 )
 ALL_WORDS = "\n".join(path.read_text() for path in DOCUMENTS)
 README = (ROOT / "README.md").read_text()
-FIGURES = (ROOT / "FIGURES.md").read_text()
-COMMANDS = (ROOT / "coordq" / "interfaces" / "README.md").read_text()
+FIGURES = (ROOT / "docs/explanation/figures.md").read_text()
+COMMANDS = (ROOT / "docs/reference/command-line.md").read_text()
 README_MAX = 220
 """Lines: a visitor reads no more before deciding."""
 INTERNAL = {
@@ -103,7 +106,7 @@ def test_examples_call_methods_that_exist(path: Path, redis_url: str) -> None:
 
 
 def test_each_figure_of_the_readme_is_one_of_those_that_were_measured() -> None:
-    """FIGURES.md says when and how: a figure that is taken anew is written in both."""
+    """figures.md says when and how: a figure that is taken anew is written in both."""
     numbers = re.compile(r"\d[\d,]*(?:\.\d+)?")
     measured = {float(one.replace(",", "")) for one in numbers.findall(FIGURES)}
     rows = re.findall(r"^\| (.*) \| (.*) \| `scripts/.*\.py.*` \|$", README, re.MULTILINE)
@@ -206,7 +209,7 @@ def test_every_setting_is_documented(setting: str) -> None:
 
 def test_every_method_is_documented(redis_url: str) -> None:
     """The client's README names each method in the section of its API."""
-    text = (ROOT / "coordq" / "client" / "README.md").read_text()
+    text = (ROOT / "docs/reference/client.md").read_text()
     parts = re.split(r"^(?=`client\.)", text, flags=re.MULTILINE)[1:]
     documented = {part.split("`")[1]: part for part in parts}
     with coordq.connect(redis_url) as client:
@@ -214,7 +217,6 @@ def test_every_method_is_documented(redis_url: str) -> None:
     methods = {
         f"client.{name}.{method}": f"`{method}`" in documented.get(f"client.{name}", "")
         for name, api in apis.items()
-        if api.__module__.startswith("coordq.client.")
         for method in vars(api)
         if method[0] != "_"
     }
@@ -254,7 +256,7 @@ def test_the_tutorial_lists_every_chapter() -> None:
     """In the order of their numbers, of which no two are the same."""
     folder = ROOT / "tests" / "tutorial"
     chapters = sorted(path.name for path in folder.glob("test_*.py"))
-    contents = (folder / "README.md").read_text()
+    contents = (ROOT / "docs/start/tutorial.md").read_text()
     listed = re.findall(r"^\| `(test_\w+\.py)` \|", contents, re.MULTILINE)
 
     assert listed == chapters
@@ -294,7 +296,7 @@ def key_table() -> str:
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
         *inspect.getmembers(plan_keys, inspect.isfunction),
-        *inspect.getmembers(bus_keys, inspect.isfunction),
+        *inspect.getmembers(bu_keys, inspect.isfunction),
         *inspect.getmembers(memory_keys, inspect.isfunction),
         *inspect.getmembers(verdict_keys, inspect.isfunction),
         *inspect.getmembers(agent_keys, inspect.isfunction),
@@ -346,10 +348,10 @@ def command_table() -> str:
 
 
 GENERATED: dict[str, Callable[[], str]] = {
-    "coordq/work/README.md": states,
-    "coordq/engine/README.md": key_table,
-    "coordq/interfaces/README.md": command_table,
-    "coordq/client/README.md": error_table,
+    "docs/guides/tasks.md": states,
+    "docs/production/redis.md": key_table,
+    "docs/reference/command-line.md": command_table,
+    "docs/reference/client.md": error_table,
     "lua/README.md": script_table,
 }
 _SECTION = re.compile(r"(<!-- made from [^>]*-->\n)(.*?)(<!-- end -->)", re.DOTALL)

@@ -17,11 +17,14 @@ UNESCAPED = re.compile(
 STREAM = re.compile(r"sys\._*std(out|err)_*")
 STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_lines\(")
 ALLOWED = {
-    "interfaces/views/console.py": {"rich.text.Text.assemble"},
+    "interfaces/cli/views/console.py": {"rich.text.Text.assemble"},
     "interfaces/cli/shared_options.py": {"click.confirm"},  # with an escaped question
-    "runtime/executor/containment/process_exit.py": {"sys.stdout", "sys.stderr"},  # only flushed
-    "runtime/logs.py": {"sys.stderr"},  # kept for write_lines
-    "engine/embedded_watchdog.py": {"sys.stderr"},  # its stderr is the server's log file
+    "work/worker/executor/containment/process_exit.py": {
+        "sys.stdout",
+        "sys.stderr",
+    },  # only flushed
+    "work/process/logs.py": {"sys.stderr"},  # kept for write_lines
+    "engine/embedded/watchdog.py": {"sys.stderr"},  # its stderr is the server's log file
 }
 
 

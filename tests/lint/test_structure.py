@@ -20,8 +20,8 @@ FOLDER_FILES_MAX = 30
 IMPORT_DEPTH_MAX = 18  # may only become less
 
 # The only modules that read the machine's clock, and its environment.
-CLOCKS = {"coordq/clock.py"}
-ENVIRONMENTS = {"coordq/settings.py"}
+CLOCKS = {"coordq/base/clock.py"}
+ENVIRONMENTS = {"coordq/base/settings.py"}
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SOURCES = {path: path.read_text() for path in (ROOT / "tests").rglob("test_*.py")}
-PROMISES, _, INDEX = (ROOT / "GUARANTEES.md").read_text().partition("### The tests of each promise")
+PROMISES, _, INDEX = (
+    (ROOT / "docs/explanation/guarantees.md").read_text().partition("### The tests of each promise")
+)
 ROWS = dict(re.findall(r"^\| (.+?) \| (`test_.+) \|$", INDEX, re.MULTILINE))
 NEEDS_MORE_THAN_PIP = re.compile(r"\(needs (etcd|Postgres|the model)\)")
 
@@ -25,7 +27,7 @@ def defined_tests(source: str) -> set[str]:
 
 
 def test_each_guarantee_names_its_tests() -> None:
-    """The table at the end of GUARANTEES.md repeats the bold words of each promise."""
+    """The table at the end of guarantees.md repeats the bold words of each promise."""
     promises = re.findall(r"^\| \*\*(.+?)\*\*", PROMISES, re.MULTILINE)
     without_links = [re.sub(r"\[(.+?)\]\(.+?\)", r"\1", promise) for promise in promises]
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import click
 import pytest
 
-from coordq.durations import parse_duration
+from coordq.base.durations import parse_duration
 from coordq.interfaces.cli.root import cli
-from coordq.runtime.worker.shutdown import STOP_S
+from coordq.work.process.shutdown import STOP_S
 
 DEPLOY = Path(__file__).resolve().parents[2] / "scripts" / "deploy"
 UNITS = sorted(DEPLOY.glob("*.service"))

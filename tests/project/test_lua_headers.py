@@ -27,7 +27,7 @@ every_script = pytest.mark.parametrize("name", scripts.names())
 
 def test_there_is_something_to_check() -> None:
     """An empty folder passes every rule."""
-    assert "work/claim" in scripts.names()
+    assert "tasks/claim" in scripts.names()
 
 
 @every_script

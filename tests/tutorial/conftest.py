@@ -24,7 +24,7 @@ from click.testing import CliRunner
 import coordq
 from coordq import Client
 from coordq.interfaces.cli.root import cli
-from tests.consensus.stores import require_etcd
+from tests.coordination.consensus.stores import require_etcd
 from tests.waiting import wait_until
 
 collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests

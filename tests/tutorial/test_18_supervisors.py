@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from coordq import Client
-from tests.consensus.stores import start_cluster
+from tests.coordination.consensus.stores import start_cluster
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 

@@ -8,12 +8,12 @@ coordq worker agents.py --gossip 127.0.0.1:0 --zone eu
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 import coordq
 from coordq import Client
+from tests.pages import read_page
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -71,7 +71,7 @@ def test_metadata_stays_and_a_broadcast_passes(client: Client, url: str) -> None
 
 def test_the_example_of_the_guide(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     """It runs as it is written."""
-    guide = Path(coordq.__file__).with_name("fleet").joinpath("gossip", "README.md").read_text()
+    guide = read_page("coordination/gossip")
     code = guide.split("```python")[1].split("```")[0]
 
     exec(code.replace("connect()", f"connect({url!r})"), {})  # noqa: S102 - our own text

@@ -8,7 +8,7 @@ Four judges decide a task, and one of them may lie. To try it on one machine:
     coordq worker agents.py &         # any worker: it only collects the signatures
     coordq enqueue count_words text="one two" --quorum equal --wait
 
-coordq/consensus/byzantine/README.md sets up judges of different owners.
+docs/coordination/verdicts.md sets up judges of different owners.
 """
 
 from __future__ import annotations

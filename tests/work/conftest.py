@@ -6,16 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordq.engine.sync_engine import Engine, open_engine
-from tests.work.schedule_client import ScheduleClient
+from coordq.engine.sync_engine import Engine
+from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
-
-
-@pytest.fixture
-def engine(redis_url: str, namespace: str) -> Iterator[Engine]:
-    """An engine on the shared server, in a namespace of this test."""
-    with open_engine(redis_url, namespace=namespace) as engine:
-        yield engine
 
 
 @pytest.fixture

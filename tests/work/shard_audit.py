@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from coordq.ids import is_id
-from coordq.work.task import TERMINAL, Task, TaskState, read_task
+from coordq.base.ids import is_id
+from coordq.work.tasks.model import TERMINAL, Task, TaskState, read_task
 
 Redis = Callable[..., Any]
 EXPIRED = -2

@@ -11,23 +11,25 @@ from collections.abc import Iterable, Iterator
 from itertools import count
 from typing import Any
 
+from coordq.base.ids import new_id
 from coordq.engine import keys
 from coordq.engine.call import Argument, Call
 from coordq.engine.sync_engine import Engine
-from coordq.ids import new_id
-from coordq.work import cancel, claim, dead_letters, finish, queries, queue
-from coordq.work import enqueue as ordering
-from coordq.work import heartbeat as beating
-from coordq.work.cancel import Cancellation
-from coordq.work.claim import Claim, ClaimRequest, ClaimResult
-from coordq.work.enqueue import EnqueueResult, TaskRequest
-from coordq.work.events import Event, read_entry
-from coordq.work.finish import TaskOutcome
-from coordq.work.options import DEFAULTS, make_template
-from coordq.work.payload import dump_args
-from coordq.work.queries import TaskDetails
-from coordq.work.queue import Queue
-from coordq.work.task import Task
+from coordq.work.tasks.calls import cancel, claim, finish, queries
+from coordq.work.tasks.calls import enqueue as ordering
+from coordq.work.tasks.calls import heartbeat as beating
+from coordq.work.tasks.calls.cancel import Cancellation
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, ClaimResult
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.queries import TaskDetails
+from coordq.work.tasks.dead_letters import calls
+from coordq.work.tasks.events.model import Event, read_entry
+from coordq.work.tasks.model import Task
+from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.queues import calls as queue
+from coordq.work.tasks.queues.calls import Queue
 from tests.work.shard_audit import audit
 
 WORKER = "w1"
@@ -176,11 +178,11 @@ class ShardClient:
 
     def requeue(self, *ids: str) -> list[str]:
         """Make ended and scheduled tasks ready."""
-        return self.engine.run(dead_letters.requeue_tasks(ids))
+        return self.engine.run(calls.requeue_tasks(ids))
 
     def delete(self, *ids: str) -> int:
         """Delete ended tasks."""
-        return self.engine.run(dead_letters.delete_tasks(ids))[0]
+        return self.engine.run(calls.delete_tasks(ids))[0]
 
     def set_queue_options(self, name: str = "default", **settings: int | bool) -> Queue:
         """Change settings of a queue."""

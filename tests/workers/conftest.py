@@ -10,12 +10,11 @@ from typing import Any
 import pytest
 
 from coordq import Context
-from coordq.ids import new_id
-from coordq.progress import Progress
-from coordq.runtime.executor.import_paths import APP
-from coordq.runtime.executor.loader import builtin_workers, load
-from coordq.work.claim import Claim
-from coordq.work.spec import TaskSpec
+from coordq.base.ids import new_id
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.progress import Progress
+from coordq.work.tasks.spec import TaskSpec
+from coordq.work.worker.executor.loader import APP, builtin_workers, load
 
 
 class LogRecorder:

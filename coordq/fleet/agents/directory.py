@@ -15,13 +15,13 @@ from heapq import nsmallest
 from threading import Lock
 from typing import Any, Final, NamedTuple
 
+from coordq.base.json_fields import JSONFields
 from coordq.errors import UnrecognizedData
-from coordq.fleet.agents import stats as agent_stats
-from coordq.fleet.agents.agent_profile import AgentProfile, Persona, read_profile
+from coordq.fleet.agents.calls import AgentRecord, ExternalAgent, RegistryDelta, StandIn
 from coordq.fleet.agents.hosting import AgentHosting, read_hosting, unregistered_profile
-from coordq.fleet.agents.registry import AgentRecord, ExternalAgent, RegistryDelta, StandIn
-from coordq.fleet.agents.totals import NO_RUNS, AgentTotals, most_runs
-from coordq.json_fields import JSONFields
+from coordq.fleet.agents.model import AgentProfile, Persona, read_profile
+from coordq.work.tasks.calls.agent_totals import NO_RUNS, AgentTotals, most_runs
+from coordq.work.worker import agent_stats
 
 MAX_AGE_S: Final = 2.0
 """Infos of workers are read again after this time, since they do not change more often."""

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordq.fleet.agents import stats as agent_stats
-from coordq.fleet.agents.agent_profile import AgentProfile
-from coordq.json_fields import parse_object
+from coordq.base.json_fields import parse_object
+from coordq.fleet.agents.model import AgentProfile
+from coordq.work.worker import agent_stats
 
 
 @dataclass(slots=True)

@@ -14,10 +14,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from coordq.base.json_fields import JSONFields
 from coordq.fleet.agents.directory import AgentView
-from coordq.fleet.spawner_registry import reply_inbox_name
-from coordq.json_fields import JSONFields
+from coordq.work.worker.remote_commands import reply_inbox_name
 
+TIMEOUT_MAX_S: Final = 60.0
 PING_TTL_S: Final = 60
 """A command that is not fetched by then was for a worker that is gone."""
 

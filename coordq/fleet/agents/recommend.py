@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from coordq.confidence_interval import wilson_interval
-from coordq.durations import format_duration
+from coordq.base.confidence_interval import wilson_interval
+from coordq.base.durations import format_duration
+from coordq.base.wording import pluralize
 from coordq.fleet.agents.directory import AgentView
-from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.fleet.agents.track_record import Experience

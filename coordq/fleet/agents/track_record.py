@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from coordq.confidence_interval import wilson_interval
-from coordq.json_fields import JSONFields
-from coordq.similarity.tokenizer import words
+from coordq.base.confidence_interval import wilson_interval
+from coordq.base.json_fields import JSONFields
+from coordq.base.tokenizer import words
 
 SIMILARITY_MIN: Final = 0.25
 RUNS_KEPT: Final = 32

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from coordq.fleet.topology.topology import Topology
-from coordq.json_fields import JSONFields
+from coordq.base.json_fields import JSONFields
+from coordq.fleet.topology.model import Topology
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from coordq.base.json_fields import JSONFields
+from coordq.base.number_validation import is_number, is_whole
 from coordq.errors import InvalidInput
-from coordq.json_fields import JSONFields
-from coordq.number_validation import is_number, is_whole
 
 STAGES: Final = ("star", "tree", "groups")
 """From the smallest fleet to the largest."""

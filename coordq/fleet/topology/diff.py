@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from coordq.base.json_fields import JSONFields
 from coordq.fleet.topology.access import AccessView
-from coordq.fleet.topology.topology import Pair, Topology
+from coordq.fleet.topology.model import Pair, Topology
 from coordq.fleet.topology.validate import Problem, find_problems
-from coordq.json_fields import JSONFields
 
 LISTED_MAX: Final = 100
 """How many changed links are listed; the others are counted."""

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
 
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_whole
+from coordq.base.wording import did_you_mean
 from coordq.fleet.topology.adaptive_rules import STAGES, AdaptiveRules, kind_for
 from coordq.fleet.topology.grouping import regroup, tree_reports
+from coordq.fleet.topology.model import KINDS, Topology, invalid_topology, read_topology
 from coordq.fleet.topology.reconcile import rearrange
-from coordq.fleet.topology.topology import KINDS, Topology, invalid_topology, read_topology
-from coordq.names import check_name
-from coordq.number_validation import is_whole
-from coordq.suggestions import did_you_mean
 
 FANOUT: Final = 4
 """How many agents report to one in a tree, by default."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coordq.fleet.topology.topology import Pair
+from coordq.fleet.topology.model import Pair
 
 
 def tree_reports(names: Sequence[str], fanout: int) -> tuple[Pair, ...]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from coordq.base.json_fields import JSONFields
 from coordq.fleet.topology.graph import articulation_points, distances_from, make_graph
-from coordq.fleet.topology.topology import Topology
+from coordq.fleet.topology.model import Topology
 from coordq.fleet.topology.validate import count_links
-from coordq.json_fields import JSONFields
 
 MEASURED_MAX: Final = 3_000_000
 """Agents times links: above this the longest path is not measured, as it would take seconds."""

@@ -15,7 +15,7 @@ from coordq.fleet.topology.adaptive_rules import (
     next_kind,
 )
 from coordq.fleet.topology.grouping import regroup, tree_reports
-from coordq.fleet.topology.topology import Topology
+from coordq.fleet.topology.model import Topology
 
 
 @dataclass(frozen=True, slots=True)

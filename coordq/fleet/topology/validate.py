@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from coordq.base.json_fields import JSONFields
+from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.fleet.topology.graph import connected_components, find_cycle, make_graph
-from coordq.fleet.topology.topology import MEMBERS_MAX, Topology
-from coordq.json_fields import JSONFields
-from coordq.wording import join_names
+from coordq.fleet.topology.model import MEMBERS_MAX, Topology
 
 NAMED_MAX = 10
 """Agents that a message lists; the error has all of them."""

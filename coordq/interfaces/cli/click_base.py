@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from coordq.base.wording import did_you_mean
 from coordq.interfaces.cli.global_options import OPTIONS, Function, GlobalOptions
-from coordq.suggestions import did_you_mean
 
 SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 _INSTEAD_OF_CELERY: Final = {

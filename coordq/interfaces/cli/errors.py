@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from coordq import settings
+from coordq.base import settings
+from coordq.base.terminal import continued_lines, traceback_lines
 from coordq.errors import CoordqError
-from coordq.interfaces.views.table import print_text
-from coordq.interfaces.views.text_format import json_text
-from coordq.terminal import continued_lines, traceback_lines
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.text_format import json_text
 
 INTERRUPTED = 130
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from coordq.interfaces.views.table import (
+from coordq.interfaces.cli.views.table import (
     Column,
     Fields,
     Row,
@@ -19,7 +19,7 @@ from coordq.interfaces.views.table import (
 )
 
 if TYPE_CHECKING:
-    from coordq.client.client import Client
+    from coordq._sync.client import Client
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -41,8 +41,8 @@ class GlobalOptions:
 
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
-        from coordq.client.client import connect
-        from coordq.runtime.logs import set_last_resort
+        from coordq.connection import connect
+        from coordq.work.process.logs import set_last_resort
 
         set_last_resort()
         return connect(

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_arguments import parse_value
-from coordq.interfaces.views.table import print_text
-from coordq.interfaces.views.text_format import json_text
-from coordq.work.flow.builtin_names import VERDICT
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.text_format import json_text
+from coordq.work.tasks.builtin_names import VERDICT
 
 if TYPE_CHECKING:
-    from coordq.client.client import Client
+    from coordq._sync.client import Client
 
 FIRST_CHECK_S: Final = 1.5
 CHECK_MAX_S: Final = 15.0
@@ -33,7 +33,7 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
 
     It prints nothing with --json, where programs read stderr as the error.
     """
-    from coordq.background_tasks import BackgroundTasks  # it imports asyncio, which is slow
+    from coordq.base.background_tasks import BackgroundTasks  # it imports asyncio, which is slow
 
     client, done = cli.client, Event()
 

@@ -14,57 +14,61 @@ from coordq.interfaces.cli.errors import report, wants_json
 
 SECTIONS: Final[Sections] = {
     "Everyday commands": {
-        "enqueue": CommandSpec("tasks.enqueue", "Enqueue a task, or a file of tasks."),
-        "worker": CommandSpec("workers.worker", "Start a worker that runs tasks."),
-        "list": CommandSpec("tasks.list_show", "List tasks."),
-        "show": CommandSpec("tasks.list_show", "Show everything about a task."),
-        "result": CommandSpec("tasks.list_show", "Wait for a task and print its result."),
-        "why": CommandSpec("tasks.list_show", "Explain why a task is not running."),
-        "cancel": CommandSpec("tasks.cancel_retry", "Cancel tasks; running ones are interrupted."),
+        "enqueue": CommandSpec("work.tasks.enqueue", "Enqueue a task, or a file of tasks."),
+        "worker": CommandSpec("work.worker", "Start a worker that runs tasks."),
+        "list": CommandSpec("work.tasks.list_show", "List tasks."),
+        "show": CommandSpec("work.tasks.list_show", "Show everything about a task."),
+        "result": CommandSpec("work.tasks.list_show", "Wait for a task and print its result."),
+        "why": CommandSpec("work.tasks.list_show", "Explain why a task is not running."),
+        "cancel": CommandSpec(
+            "work.tasks.cancel_retry", "Cancel tasks; running ones are interrupted."
+        ),
         "retry": CommandSpec(
-            "tasks.cancel_retry",
+            "work.tasks.cancel_retry",
             "Run failed, cancelled or scheduled tasks now, with all their attempts.",
         ),
     },
     "Tasks and queues": {
         "task": CommandSpec(
-            "tasks.task", "Follow the logs and progress of tasks, and run tasks from a shell."
+            "work.tasks.group", "Follow the logs and progress of tasks, and run tasks from a shell."
         ),
         "queue": CommandSpec(
-            "tasks.queue", "Manage queues, with their limits, tenants and dead letters."
+            "work.queues", "Manage queues, with their limits, tenants and dead letters."
         ),
         "schedule": CommandSpec(
-            "tasks.schedule", "Enqueue tasks periodically: at intervals, or by cron."
+            "work.schedules", "Enqueue tasks periodically: at intervals, or by cron."
         ),
-        "flow": CommandSpec("tasks.flow", "Run tasks that depend on each other."),
+        "flow": CommandSpec("work.flows", "Run tasks that depend on each other."),
         "approve": CommandSpec(
-            "tasks.approvals_and_signals", "Approve a task that waits for an approval."
+            "work.tasks.approvals_and_signals", "Approve a task that waits for an approval."
         ),
         "reject": CommandSpec(
-            "tasks.approvals_and_signals", "Reject a task that waits for an approval."
+            "work.tasks.approvals_and_signals", "Reject a task that waits for an approval."
         ),
         "signal": CommandSpec(
-            "tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
+            "work.tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
         ),
-        "stats": CommandSpec("workers.workers", "Show totals of tasks and workers, and rates."),
-        "top": CommandSpec("workers.top", "Show the leader, queues and workers, live."),
+        "stats": CommandSpec("work.workers", "Show totals of tasks and workers, and rates."),
+        "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),
     },
     "The fleet": {
         "fleet": CommandSpec(
-            "workers.fleet", "Show and control the workers, and run groups of them."
+            "fleet.status", "Show and control the workers, and run groups of them."
         ),
         "supervisor": CommandSpec(
-            "workers.supervisor",
+            "fleet.supervisor",
             "Elect a leader that runs schedules, watches workers and takes back expired claims.",
         ),
-        "agent": CommandSpec("agents.agents", "Find, register and describe agents."),
-        "bus": CommandSpec("agents.bus", "Send and read messages between agents."),
+        "agent": CommandSpec("fleet.agents", "Find, register and describe agents."),
+        "bus": CommandSpec("fleet.bus.messages", "Send and read messages between agents."),
     },
     "Coordination between agents": {
-        "plan": CommandSpec("state.plan", "Read shared plans."),
-        "memory": CommandSpec("state.memory", "Add, search and forget what agents remember."),
+        "plan": CommandSpec("coordination.plans", "Read shared plans."),
+        "memory": CommandSpec(
+            "coordination.memory", "Add, search and forget what agents remember."
+        ),
         "consensus": CommandSpec(
-            "coordination.consensus",
+            "coordination.consensus.group",
             "Show and change the consensus store: its keys, logs, leaders and voters.",
         ),
         "judges": CommandSpec(
@@ -74,14 +78,14 @@ SECTIONS: Final[Sections] = {
     },
     "Tools": {
         "dev": CommandSpec(
-            "system.dev", "Run Redis, a supervisor and a worker for development, with a live view."
+            "work.dev", "Run Redis, a supervisor and a worker for development, with a live view."
         ),
         "doctor": CommandSpec(
-            "system.doctor", "Check the settings and the state of Redis and the fleet."
+            "doctor.command", "Check the settings and the state of Redis and the fleet."
         ),
         "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
-        "rq": CommandSpec("workers.rq", "Turn the jobs of RQ's queues into tasks."),
-        "demo": CommandSpec("system.demo", "Run a demo: a worker is killed, and no task is lost."),
+        "rq": CommandSpec("rq.move", "Turn the jobs of RQ's queues into tasks."),
+        "demo": CommandSpec("demo.command", "Run a demo: a worker is killed, and no task is lost."),
     },
 }
 

@@ -10,14 +10,14 @@ from typing import Final
 
 import click
 
+from coordq.base.terminal import printable
+from coordq.base.wording import pluralize
 from coordq.errors import NotFound
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION
-from coordq.interfaces.views.table import print_text
-from coordq.terminal import printable
-from coordq.wording import pluralize
+from coordq.interfaces.cli.views.table import print_text
 
 AT_ONCE_MAX: Final = 10_000
 """Dead letters that one command changes at most."""

@@ -10,9 +10,9 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NoReturn
 
+from coordq.base.file_reader import read_bytes
 from coordq.errors import InvalidArguments
-from coordq.file_reader import read_bytes
-from coordq.work.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 
 _JSON_STARTS = '{["-0123456789tfn'
 

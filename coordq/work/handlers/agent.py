@@ -18,20 +18,19 @@ from datetime import timedelta
 from types import FrameType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
+from coordq.base.names import check_name
 from coordq.errors import InvalidInput
-from coordq.names import check_name
 from coordq.work.handlers.agent_metadata import make_agent_metadata
-from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.batch import Batch, check_batch
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.decorator import BatchDecorator, TaskDecorator
-from coordq.work.handlers.handler import Handler, Isolation
+from coordq.work.handlers.handler import BatchDecorator, Handler, Isolation, TaskDecorator
 from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.options import DEFAULTS
 from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration, declare
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.options import DEFAULTS
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,7 +44,7 @@ _NOT_ALLOWED: Final = ("id", "at")
 class Agent:
     """A named group of handlers.
 
-    name, role, capabilities: names as `coordq.names` allows them. Tasks may require a role and
+    name, role, capabilities: names as `coordq.base.names` allows them. Tasks may require a role and
         capabilities; only agents with them run such tasks.
     persona: what an LLM agent is told to be, as text or a mapping of JSON values, such as role,
         domain, voice and limits. Handlers read it as `ctx.persona`.

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
+from coordq.base.number_validation import is_number, is_whole
 from coordq.errors import InvalidInput, InvalidOption
-from coordq.number_validation import is_number, is_whole
 
 SIZE_MAX: Final = 4096
 DELAY_MAX_S: Final = 60.0

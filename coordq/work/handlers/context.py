@@ -11,18 +11,18 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from coordq import clock
+from coordq.base import clock
 from coordq.errors import CoordqError
-from coordq.progress import Progress, make_progress
+from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.durable_context import ClaimLike, ContextBackendProtocol, DurableContext
 from coordq.work.handlers.messaging_context import MessagingContext
-from coordq.work.handlers.persona import Persona
-from coordq.work.spec import MAX_ATTEMPTS
+from coordq.work.tasks.progress import Progress, make_progress
+from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 if TYPE_CHECKING:
     import typing_extensions
 
-    from coordq.client.async_api.client import AsyncClient
+    from coordq.client import AsyncClient
 
     ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
 else:  # a default needs Python 3.13, and only type checkers read it
@@ -258,7 +258,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         When the run ends, in whatever way, the sum replaces the cost that the task declared. Raises
         InvalidInput (invalid-limit) if it is not a valid amount.
         """
-        from coordq.work.limits.limit import check_units
+        from coordq.work.limits.model import check_units
 
         total = (self.spent or 0.0) + check_units("spend", units)
         self.spent = check_units("spend", total)

@@ -13,16 +13,16 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
+from coordq.base.ids import child_id, is_id
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_key, check_name
+from coordq.base.wording import closest
 from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
-from coordq.ids import child_id, is_id
-from coordq.json_fields import read_json
-from coordq.names import check_key, check_name
-from coordq.suggestions import closest
-from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.call_site import find_call_site
-from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.wait_state import SPAWN, Waits, dump_checkpoint, task_error
-from coordq.work.options import INSTEAD_OF, NAMES
+from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.options import INSTEAD_OF, NAMES
+from coordq.work.tasks.result_refs import ParentOutcome
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, Any]
@@ -276,7 +276,7 @@ class DurableContext:
         return self._waits
 
     def _key_by_order(self, child: SpawnRequest) -> str:
-        from coordq.work.handlers.spawn_digest import spawn_digest
+        from coordq.work.handlers.spawn import spawn_digest
 
         waits, site = self._waits_of_run(), find_call_site()
         counter = waits.counter(SPAWN)

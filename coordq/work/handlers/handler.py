@@ -1,18 +1,86 @@
-"""A handler: the function that runs tasks of one name, and how it runs them."""
+"""A handler, the function that runs tasks of one name, and the types of its decorator."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
+from collections.abc import Callable, Coroutine, Mapping
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Literal,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    overload,
+)
 
-from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.batch import Batch
+from coordq.work.handlers.context import Context
 from coordq.work.handlers.signature import Signature
-from coordq.work.options import TaskOptions, to_seconds
+from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.options import TaskOptions, to_seconds
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
+
+P = ParamSpec("P")
+R = TypeVar("R")
+A = TypeVar("A")
+
+
+class TaskDecorator(Protocol):
+    """The result of `@agent.task(...)`: it removes the context and async from the signature."""
+
+    @overload
+    def __call__(
+        self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
+    ) -> TaskFunction[P, R]: ...
+    @overload
+    def __call__(self, fn: Callable[P, Coroutine[Any, Any, R]], /) -> TaskFunction[P, R]: ...
+    @overload
+    def __call__(self, fn: Callable[Concatenate[Context[Any], P], R], /) -> TaskFunction[P, R]: ...
+    @overload
+    def __call__(self, fn: Callable[P, R], /) -> TaskFunction[P, R]: ...
+
+
+class BatchDecorator(Protocol):
+    """The result of `@agent.task(batch=...)`: a producer passes and gets single entries."""
+
+    @overload
+    def __call__(
+        self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, None]], /
+    ) -> TaskFunction[[A], None]: ...
+    @overload
+    def __call__(
+        self, fn: Callable[[list[A]], Coroutine[Any, Any, None]], /
+    ) -> TaskFunction[[A], None]: ...
+    @overload
+    def __call__(
+        self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, list[R] | None]], /
+    ) -> TaskFunction[[A], R]: ...
+    @overload
+    def __call__(
+        self, fn: Callable[[list[A]], Coroutine[Any, Any, list[R] | None]], /
+    ) -> TaskFunction[[A], R]: ...
+    @overload
+    def __call__(
+        self, fn: Callable[[Context[Any], list[A]], None], /
+    ) -> TaskFunction[[A], None]: ...
+    @overload
+    def __call__(self, fn: Callable[[list[A]], None], /) -> TaskFunction[[A], None]: ...
+    @overload
+    def __call__(
+        self, fn: Callable[[Context[Any], list[A]], list[R] | None], /
+    ) -> TaskFunction[[A], R]: ...
+    @overload
+    def __call__(self, fn: Callable[[list[A]], list[R] | None], /) -> TaskFunction[[A], R]: ...
+    @overload
+    def __call__(self, fn: Callable[..., Any], /) -> TaskFunction[..., Any]: ...
+
 
 Isolation = Literal["none", "process"]
 

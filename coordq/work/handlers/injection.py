@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace, TracebackType
 from typing import Annotated, Any, Final, Literal
 
-from coordq.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import InvalidInput
 from coordq.work.handlers.context import Context
 

@@ -17,13 +17,13 @@ import inspect
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
 from coordq.errors import InvalidArguments, InvalidInput, is_error
-from coordq.names import check_name
-from coordq.number_validation import whole
-from coordq.topics import check_pattern
 from coordq.work.handlers.handler import Handler
-from coordq.work.options import DEFAULTS, to_seconds
-from coordq.work.spec import MAX_ATTEMPTS
+from coordq.work.handlers.topics import check_pattern
+from coordq.work.tasks.options import DEFAULTS, to_seconds
+from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordq.content_hash import NonceOwner
+from coordq.base.content_hash import NonceOwner
+from coordq.base.names import TRACEPARENT, check_key, check_name
+from coordq.base.number_validation import whole
 from coordq.errors import CoordqError, InvalidOption
-from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, next_hop
-from coordq.names import TRACEPARENT, check_key, check_name
-from coordq.number_validation import whole
+from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.work.handlers.wait_state import Waits
 
 _RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
@@ -40,7 +40,7 @@ class MessagingContext:
 
     @property
     def message(self) -> Any:
-        """The message that is handled, a `coordq.bus.message.Message`; None in a task."""
+        """The message that is handled, a `coordq.fleet.bus.model.Message`; None in a task."""
         return getattr(self._claim, "message", None)
 
     @property

@@ -33,10 +33,10 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final
 
+from coordq.base.wording import closest
 from coordq.errors import InvalidInput
-from coordq.suggestions import closest
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.control_exceptions import ControlException, Suspended
+from coordq.work.tasks.control_exceptions import ControlException, Suspended
 
 CallNext = Callable[[], Awaitable[Any]]
 Hook = Callable[..., Any]

@@ -25,8 +25,8 @@ from coordq.work.handlers.injection import (
     make_plan,
     resolve_hint,
 )
-from coordq.work.handlers.round_trip import ValueChanged
-from coordq.work.handlers.type_codec import (
+from coordq.work.tasks.round_trip import ValueChanged
+from coordq.work.tasks.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
     ResultCodec,

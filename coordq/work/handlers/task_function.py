@@ -21,7 +21,7 @@ from coordq.work.handlers.middleware import OutgoingTask
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
-    from coordq.work.task import Task
+    from coordq.work.tasks.model import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")

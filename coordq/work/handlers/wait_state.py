@@ -6,7 +6,7 @@ next run, and continues at once.
 
 The id of a wait is its question and its occurrence. The question is the kind, the signal or tasks
 that it waits for, and the handler's key. The occurrence numbers equal questions from 1, see
-`call_counter.py`. Only its place says what an approval without a key is about, so its id begins
+`call_site.py`. Only its place says what an approval without a key is about, so its id begins
 with `@<call site> `.
 """
 
@@ -17,14 +17,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coordq.content_hash import digest
+from coordq.base.content_hash import digest
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import check_shape
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
-from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import check_shape
-from coordq.work.flow.result_refs import ParentOutcome
-from coordq.work.handlers.call_counter import SHAPE, CallCounter
-from coordq.work.handlers.call_site import CallSite
-from coordq.work.handlers.control_exceptions import Suspended
+from coordq.work.handlers.call_site import SHAPE, CallCounter, CallSite
+from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.result_refs import ParentOutcome
 
 STATE: Final = "state"
 WAIT: Final = "w:"
@@ -64,8 +63,8 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
     """A checkpoint as JSON. Raises InvalidInput, PayloadTooLarge."""
-    from coordq.work.handlers.type_codec import dump_json
-    from coordq.work.payload import PAYLOAD_MAX
+    from coordq.work.tasks.payload import PAYLOAD_MAX
+    from coordq.work.tasks.type_codec import dump_json
 
     return dump_json(f"A checkpoint of task {task!r}", state, PAYLOAD_MAX)
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.durations import parse_duration
+from coordq.base.durations import parse_duration
 from coordq.errors import InvalidInput
-from coordq.work.schedules.schedule import Schedule, inherited_options, make_schedule
+from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent

@@ -25,11 +25,11 @@ from zoneinfo import ZoneInfo, available_timezones
 from cronsim import CronSim, CronSimError
 from cronsim.cronsim import Field
 
+from coordq.base.wording import closest
 from coordq.errors import InvalidInput
-from coordq.suggestions import closest
 
 if TYPE_CHECKING:
-    from coordq.work.schedules.schedule import Schedule
+    from coordq.work.schedules.model import Schedule
 
 MISSED_MAX: Final = 1000
 """How many missed occurrences are considered, the latest ones."""

@@ -16,7 +16,7 @@ from benchmarks.coordination import store_faults
 from benchmarks.coordination.etcd_cluster import EtcdCluster
 from benchmarks.coordination.store_faults import FAULTS
 from benchmarks.processes import wait_until
-from coordq import clock
+from coordq.base import clock
 from coordq.errors import OutcomeUnknown
 
 VALUE: Final = "x" * 100

@@ -10,7 +10,7 @@ import time
 from typing import Any, Final
 
 import coordq
-from coordq import clock
+from coordq.base import clock
 
 ACT_EVERY_S: Final = 0.01
 

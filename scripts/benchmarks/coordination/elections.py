@@ -29,7 +29,7 @@ from benchmarks.coordination.ports import reserve_ports
 from benchmarks.coordination.store_faults import FAULTS
 from benchmarks.coordination.voter_proxy import VoterProxy
 from benchmarks.processes import ProcessGroup, wait_until
-from coordq import clock
+from coordq.base import clock
 
 LEASE_S: Final = 1.0
 CANDIDATES: Final = 3

@@ -22,7 +22,7 @@ from benchmarks.coordination.ports import HOST, reserve_ports
 from benchmarks.coordination.voter_proxy import VoterProxy
 from benchmarks.processes import wait_until
 from chaos.system import process_tree
-from coordq.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks
 
 
 def find_etcd() -> str | None:

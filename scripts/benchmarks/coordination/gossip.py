@@ -18,9 +18,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.coordination.gossip_members import MemberProcess
-from coordq import clock
-from coordq.engine.gossip.gossip_node import TIMING, kinship_version
-from coordq.fleet.gossip.keyring import new_key
+from coordq.base import clock
+from coordq.coordination.gossip.keyring import new_key
+from coordq.coordination.gossip.node import TIMING, kinship_version
 
 SIZES = (10, 30, 100, 300, 1000)
 PROCESSES = 4

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from coordq import clock, settings
-from coordq.engine.gossip.gossip_node import GossipNode
-from coordq.fleet.gossip.keyring import read_keyring
+from coordq.base import clock, settings
+from coordq.coordination.gossip.keyring import read_keyring
+from coordq.coordination.gossip.node import GossipNode
 
 POLL_S = 0.02
 TIMEOUT_S = 120

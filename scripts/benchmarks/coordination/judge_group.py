@@ -13,19 +13,20 @@ from unittest.mock import patch
 
 import coordq
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, wait_until
-from coordq import Quorum, clock
-from coordq.client.judge_files import create_key, write_judge_list
-from coordq.consensus.byzantine.decision import Decision
-from coordq.consensus.byzantine.encoding import canonical_json
-from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
-from coordq.consensus.byzantine.messages import decision_id_of
-from coordq.consensus.byzantine.vote_tally import VoteTally
+from coordq import Quorum
+from coordq.base import clock
+from coordq.coordination.verdicts import keys as verdict_keys
+from coordq.coordination.verdicts.judges.acl import judge_acl
+from coordq.coordination.verdicts.judges.files import create_key, write_judge_list
+from coordq.coordination.verdicts.model import VerdictRequest
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.encoding import canonical_json
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.messages import decision_id_of
+from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
+from coordq.coordination.verdicts.streams import OPEN, WORKERS, JudgeStreams
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.engine.verdicts import verdict_keys
-from coordq.engine.verdicts.judge_acl import judge_acl
-from coordq.engine.verdicts.judge_streams import OPEN, WORKERS, JudgeStreams
-from coordq.work.verdicts.verdict import VerdictRequest
 
 AGENTS = """
 import os

@@ -17,8 +17,9 @@ from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
 from chaos.system import process_tree
-from coordq import AsyncConsensusGroup, Quorum, clock
-from coordq.engine.gossip.gossip_node import GossipNode
+from coordq import AsyncConsensusGroup, Quorum
+from coordq.base import clock
+from coordq.coordination.gossip.node import GossipNode
 
 SIZES: Final = (5, 50, 300)
 STEPS: Final = 3

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import coordq
 from benchmarks import partition_verdict
-from coordq import clock, settings
-from coordq.background_tasks import BackgroundTasks
+from coordq.base import clock, settings
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError
 
 CUT_FILE: Final = "cut"

@@ -17,7 +17,7 @@ from benchmarks import partition_verdict
 from benchmarks.coordination.partition_client import SETTINGS
 from benchmarks.partition_verdict import PartitionTimes
 from chaos.checks.linearizability import TimedCall, find_violation
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 PHASES: Final = ("whole", "split", "healed")
 UNKNOWN: Final = ("outcome-unknown", "under-way")

@@ -13,7 +13,8 @@ from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer, pss_mb
 from benchmarks.tasks import Figures
 from chaos.system import process_tree
-from coordq import Client, clock
+from coordq import Client
+from coordq.base import clock
 
 TIMEOUT_S: Final = 120
 NEWS: Final = "news"

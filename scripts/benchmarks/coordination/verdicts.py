@@ -14,9 +14,10 @@ from typing import Final, Literal
 import coordq
 from benchmarks.coordination.judge_group import JudgeGroup
 from benchmarks.redis_server import BenchmarkServer
-from coordq import Quorum, clock
-from coordq.consensus.byzantine.messages import decision_id_of
-from coordq.engine.verdicts import verdict_keys
+from coordq import Quorum
+from coordq.base import clock
+from coordq.coordination.verdicts import keys
+from coordq.coordination.verdicts.protocol.messages import decision_id_of
 
 FORMS: Final[tuple[Literal["equal", "judge"], ...]] = ("equal", "judge")
 TEXT: Final = "x" * 100
@@ -116,7 +117,7 @@ def with_faulty_judges(group: JudgeGroup, *, seconds: float) -> dict[str, float]
         for name in faulty if fault == "silent" else ():
             group.judges[name].kill()
         for form in reversed(FORMS):
-            group.client.engine.execute(0, "DEL", verdict_keys.judge_records(group.root, "default"))
+            group.client.engine.execute(0, "DEL", keys.judge_records(group.root, "default"))
             quorum = Quorum(faults=len(faulty), agree=form, view_timeout=2)
             title = f"verdicts, n={len(group.names)}, {len(faulty)} {fault}, {form}, 4 at once /s"
             figures[title] = _rate(group, quorum, callers=4, seconds=seconds, liars=faulty)

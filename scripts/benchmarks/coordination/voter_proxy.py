@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from benchmarks.coordination.ports import HOST
-from coordq.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks
 
 CHUNK_BYTES: Final = 256 * 1024
 HEAD_BYTES: Final = 4096

@@ -13,14 +13,14 @@ from itertools import groupby
 from typing import Any, Final
 
 from benchmarks.routes.labelled_texts import LabelledText
-from coordq.confidence_interval import wilson_interval
+from coordq.base.confidence_interval import wilson_interval
+from coordq.base.json_fields import JSONFields
+from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
-from coordq.fleet.semantic.router import SemanticRouter
-from coordq.json_fields import JSONFields
-from coordq.number_validation import is_number
-from coordq.similarity import guards as similarity_guards
-from coordq.similarity.embedder import Embedding, choose, embedded
-from coordq.similarity.vector_matrix import VectorMatrix
+from coordq.fleet.routing.router import SemanticRouter
+from coordq.fleet.routing.similarity import key_terms as similarity_guards
+from coordq.fleet.routing.similarity.embedder import Embedding, choose, embedded
+from coordq.fleet.routing.similarity.vector_search import VectorMatrix
 
 FALSE_RATE: Final = 0.01
 PAIRS_MAX: Final = 2_000_000

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from benchmarks.routes.labelled_texts import KINDS, LabelledText
-from coordq.fleet.semantic.decision import RouteDecision
-from coordq.fleet.semantic.router import SemanticRouter
-from coordq.json_fields import JSONFields
+from coordq.base.json_fields import JSONFields
+from coordq.fleet.routing.model import RouteDecision
+from coordq.fleet.routing.router import SemanticRouter
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ from typing import Final
 from uuid import uuid4
 
 from benchmarks.redis_server import BenchmarkServer
-from coordq import AsyncClient, clock, connect_async
+from coordq import AsyncClient, connect_async
+from coordq.base import clock
 from coordq.errors import Conflict
 
 

@@ -10,9 +10,10 @@ import json
 from collections.abc import Sequence
 from statistics import median
 
-from coordq import CausalContext, clock
-from coordq.bus.message import Message
-from coordq.causal_clock import read_clock
+from coordq import CausalContext
+from coordq.base import clock
+from coordq.fleet.bus.causal.clock import read_clock
+from coordq.fleet.bus.model import Message
 
 
 def clocks(sizes: Sequence[int] = (2, 10, 100), *, rounds: int = 200) -> dict[str, float]:

@@ -13,7 +13,7 @@ from typing import Final
 
 import coordq
 from benchmarks.redis_server import BenchmarkServer
-from coordq import clock
+from coordq.base import clock
 
 STEPS: Final = ("claim", "assign", "notify", "remember")
 TITLE: Final = f"end to end: {', '.join(STEPS)}"

@@ -26,18 +26,18 @@ import numpy as np
 import coordq
 from benchmarks.state.memory_quality import read_questions
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
-from coordq import clock, settings
-from coordq.client.memory._sync.cold_tier import ColdTier
-from coordq.client.memory.memory_embedder import MemoryEmbedder
+from coordq.base import clock, settings
+from coordq.base.ids import new_id
+from coordq.coordination.memory.model import StoredEntry, new_entry
+from coordq.coordination.memory.search.embedder import MemoryEmbedder
+from coordq.coordination.memory.search.rows import to_row
+from coordq.coordination.memory.stores.model import MemoryRow, pack_vector
+from coordq.coordination.memory.tiers import calls
+from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
 from coordq.engine import keys
 from coordq.engine.call import chunks
-from coordq.engine.memory.rows import MemoryRow, pack_vector
-from coordq.ids import new_id
-from coordq.similarity.embedder import CallableEmbedder
-from coordq.similarity.sentence_encoder import installed
-from coordq.state.memory import tier_calls
-from coordq.state.memory.entry import StoredEntry, new_entry
-from coordq.state.memory.rows import to_row
+from coordq.fleet.routing.similarity.embedder import CallableEmbedder
+from coordq.fleet.routing.similarity.sentence_encoder import installed
 
 ADDER: Final = """
 import coordq, sys
@@ -170,7 +170,7 @@ def _indexes_last(url: str, namespace: str) -> Iterator[None]:
     """Builds the store's search indexes after the block, which is quicker than row by row."""
     import psycopg
 
-    from coordq.engine.memory.postgres_store import PostgresStore
+    from coordq.coordination.memory.stores.postgres_store import PostgresStore
 
     with closing(PostgresStore(url, namespace)) as store:  # the first vector creates its index
         vector = pack_vector(_embed(["first"])[0])
@@ -232,8 +232,8 @@ def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
         store.put(
             to_row(StoredEntry(*both, EMBEDDER.name)) for both in zip(entries, packed, strict=True)
         )
-        for page in chunks(entries, tier_calls.BATCH):
-            client.engine.run(tier_calls.restore("", 2 * now_ms, "", page))
+        for page in chunks(entries, calls.BATCH):
+            client.engine.run(calls.restore("", 2 * now_ms, "", page))
     store.close()
 
 

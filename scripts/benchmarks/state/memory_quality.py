@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import coordq
-from coordq.engine.memory.rows import MemoryRow
-from coordq.engine.memory.terms import indexed_terms, query_terms
-from coordq.similarity.embedder import Embedder, choose
-from coordq.similarity.sentence_encoder import installed
+from coordq.coordination.memory.stores.model import MemoryRow
+from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
+from coordq.fleet.routing.similarity.embedder import Embedder, choose
+from coordq.fleet.routing.similarity.sentence_encoder import installed
 
 DATA = Path(__file__).parents[1] / "data" / "memory"
 TOP = 5

@@ -19,8 +19,9 @@ from typing import Any
 
 import coordq
 from benchmarks.redis_server import BenchmarkServer, pss_mb
-from coordq import clock
-from coordq.engine import keys, plan_keys
+from coordq.base import clock
+from coordq.coordination.plans import keys as plan_keys
+from coordq.engine import keys
 
 Figures = dict[str, float]
 

@@ -8,7 +8,7 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
 from chaos.history.order_history import ReceivedAnswer
-from coordq.ids import shard_of
+from coordq.base.ids import shard_of
 
 
 def check_answers(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:

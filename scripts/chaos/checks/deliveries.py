@@ -35,7 +35,7 @@ from chaos.workload.listeners import (
     UNORDERED,
     VISIBILITY_S,
 )
-from coordq.ids import shard_of
+from coordq.base.ids import shard_of
 
 HELD_MS: Final = int(VISIBILITY_S * 1000)
 CRITICAL: Final = "c"

@@ -15,8 +15,8 @@ from typing import Final
 from chaos.checks.task_timeline import ENDS, TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History, SubmittedFlow
-from coordq.ids import shard_of
-from coordq.work.events import Event
+from coordq.base.ids import shard_of
+from coordq.work.tasks.events.model import Event
 
 EXPECTED_ENDS: Final = {
     "root": "succeeded",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from chaos.checks.violation import Violation
 from chaos.history.history import History
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 
 def check_leaders(history: History) -> Iterator[Violation]:

@@ -26,7 +26,7 @@ from chaos.checks.task_timeline import ENDS, TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History, TaskRun
 from chaos.workload.tasks import LIMITS
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 FREES_SLOT: Final = ENDS | {"retrying", "snoozed", "suspended", "released", "limit-slots-released"}
 """After these events a task holds no slot."""

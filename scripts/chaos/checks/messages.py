@@ -24,7 +24,7 @@ from chaos.history.bus_history import BusHistory, ListenerRun
 from chaos.history.history import History
 from chaos.workload.listeners import FANOUT, IN_THREADS, ORDERED, groups_for
 from chaos.workload.polls import POLL_MAILBOXES
-from coordq.ids import shard_of
+from coordq.base.ids import shard_of
 
 CALLS_TO_REDIS: Final = 3
 """After so many calls of its process an acknowledgement is in Redis; one more than necessary."""

@@ -17,7 +17,7 @@ from chaos.checks.violation import Violation
 from chaos.history.bus_history import ListenerRun, TranscriptTurn
 from chaos.history.history import History
 from chaos.workload.listeners import PARTICIPANTS
-from coordq.ids import shard_of
+from coordq.base.ids import shard_of
 
 Runs = dict[tuple[str, str], list[ListenerRun]]
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from chaos.checks.violation import Violation
 from chaos.history.history import History
-from coordq.work.events import Event
+from coordq.work.tasks.events.model import Event
 
 ENDS: Final = frozenset({"succeeded", "failed", "cancelled", "skipped"})
 OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "rerouted"})

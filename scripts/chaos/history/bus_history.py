@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from sys import intern
 from typing import Any, NamedTuple
 
-from coordq.ids import shard_of
+from coordq.base.ids import shard_of
 
 
 class AcknowledgedMessage(NamedTuple):
@@ -79,7 +79,7 @@ class BusFinalState:
     transcripts: Mapping[str, Sequence[TranscriptTurn]] = field(default_factory=dict)
     """By session."""
     counters: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    """What the groups have counted, see `coordq.bus.queries.FIGURES`."""
+    """What the groups have counted, see `coordq.fleet.bus.calls.queries.FIGURES`."""
 
 
 @dataclass(slots=True)

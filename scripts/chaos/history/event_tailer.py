@@ -22,7 +22,7 @@ from chaos.history.journal import Journal
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import CoordqError
-from coordq.work.events import read_entry
+from coordq.work.tasks.events.model import read_entry
 
 PAGE: Final = 2000
 PAUSE_S: Final = 0.1

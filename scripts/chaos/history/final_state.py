@@ -10,11 +10,12 @@ from chaos.checks.checker import GAUGES, TOTALS
 from chaos.history.bus_history import BusFinalState, TranscriptTurn
 from chaos.history.history import FinalState
 from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
-from coordq.bus.dead_letters import list_dead_letters as dead_messages
-from coordq.bus.queries import GroupView, get_groups, merge_groups
-from coordq.bus.session import get_session
-from coordq.engine import bus_keys, keys
+from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.queries import GroupView, get_groups, merge_groups
+from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
+from coordq.fleet.bus.sessions.calls import get_session
 
 PAGE: Final = 1000
 DEAD_LETTERS_PAGE: Final = 500
@@ -86,12 +87,12 @@ def read_bus_state(engine: Engine) -> BusFinalState:
     for shard in range(engine.shards):
         root = keys.root(engine.namespace, shard)
         for found, prefix in (
-            (in_flight, bus_keys.in_flight),
-            (ready_streams, bus_keys.unread_index),
+            (in_flight, bu_keys.in_flight),
+            (ready_streams, bu_keys.unread_index),
         ):
             for group, members in _group_sets(engine, shard, prefix(root, "")):
                 found.setdefault(group, []).extend(members)
-        entries |= _entries(engine, shard, bus_keys.stream(root, ""))
+        entries |= _entries(engine, shard, bu_keys.stream(root, ""))
         dead_letters |= _dead_messages(engine, shard)
         for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)

@@ -13,9 +13,9 @@ from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
 from chaos.history.order_history import OrderHistory
 from chaos.history.state_history import StateHistory
-from coordq.ids import shard_of
-from coordq.terminal import CONTINUATION
-from coordq.work.events import Event
+from coordq.base.ids import shard_of
+from coordq.base.terminal import CONTINUATION
+from coordq.work.tasks.events.model import Event
 
 FLOW_TASK: Final = "member"
 """The name under which the tasks of flows are acknowledged."""

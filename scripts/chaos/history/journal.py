@@ -49,7 +49,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from coordq import clock
+from coordq.base import clock
 
 TAB: Final = "\t"
 

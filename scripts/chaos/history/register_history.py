@@ -11,9 +11,13 @@ from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 from chaos.checks.linearizability import TimedCall, find_violation
-from coordq import clock
-from coordq.consensus.register import WRITE_ID_BYTES, Register, RegisterWrite
-from coordq.consensus.store import ConsensusStoreProtocol
+from coordq.base import clock
+from coordq.coordination.consensus.model import (
+    WRITE_ID_BYTES,
+    ConsensusStoreProtocol,
+    Register,
+    RegisterWrite,
+)
 from coordq.errors import NoMajority, OutcomeUnknown
 
 RegisterState = tuple[int, bytes | None]

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from coordq import settings
+from coordq.base import settings
 
 _SCRIPTS: Final = Path(__file__).resolve().parents[2]
 

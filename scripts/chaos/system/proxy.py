@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
-from coordq.background_tasks import BackgroundTasks
+from coordq.base.background_tasks import BackgroundTasks
 
 HOST: Final = "127.0.0.1"
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024

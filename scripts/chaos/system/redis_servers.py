@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from chaos.system import process_tree
-from coordq import clock
-from coordq.engine.redis_binary import find_binary
+from coordq.base import clock
+from coordq.engine.embedded.redis_binary import find_binary
 from coordq.errors import CoordqError
 
 HOST: Final = "127.0.0.1"

@@ -34,11 +34,11 @@ from chaos.workload.listeners import (
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.shared_state import FAULTS_ENDED, create_plan
 from chaos.workload.tasks import LIMITS
-from coordq import clock
-from coordq.bus.channel import mailbox
-from coordq.bus.consumer_group import ConsumerGroup
+from coordq.base import clock
 from coordq.engine import keys
 from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.channel import mailbox
 
 NAMESPACE: Final = "chaos"
 HEARTBEATS_PER_LEASE: Final = 5

@@ -17,11 +17,11 @@ from chaos.checks.flows import TASKS_PER_FLOW
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.retry import retry_until_accepted
 from chaos.workload.tasks import PERSISTENT
-from coordq.work.flow.flow import Flow
-from coordq.work.flow.plan import FlowPlan
+from coordq.work.flows.flow import Flow
+from coordq.work.flows.model import FlowPlan
 
 if TYPE_CHECKING:
-    from coordq.client.client import Client
+    from coordq import Client
 
 
 def sample_flow() -> Flow:

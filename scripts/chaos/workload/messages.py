@@ -29,12 +29,12 @@ from chaos.workload.listeners import (
 from chaos.workload.retry import retry_until_accepted
 from chaos.workload.self_mailbox import MESSAGES_PER_ROUND, SelfMailbox
 from coordq import new_id
-from coordq.bus.channel import LANES, shard_of_channel
-from coordq.client.operations.sessions import SessionSpeaker
 from coordq.errors import ChannelFull, NotFound, is_error, suppress_errors
+from coordq.fleet.bus.channel import LANES, shard_of_channel
+from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 
 if TYPE_CHECKING:
-    from coordq.client.client import Client
+    from coordq import Client
 
 TURNS: Final = 10
 """Turns of a session; as many more are answers."""

@@ -14,8 +14,8 @@ from chaos.workload.listeners import MANY_DELIVERIES, VISIBILITY_S
 from chaos.workload.orders import record_answer
 from chaos.workload.tasks import BACKOFF
 from coordq import Agent
-from coordq.client.operations.sessions import SessionSpeaker
-from coordq.ids import child_id
+from coordq.base.ids import child_id
+from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.work.handlers.context import Context
 
 VOTERS: Final = ("voter-1", "voter-2")

@@ -25,12 +25,12 @@ from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
 from chaos.workload.shared_state import SharedStateThread
 from chaos.workload.tasks import PlannedTask, planned_tasks
-from coordq import clock
-from coordq.client.async_api._sync.tasks import TaskHandle
-from coordq.client.client import Client
+from coordq import Client
+from coordq.base import clock
 from coordq.errors import CoordqError, InvalidInput
-from coordq.work.options import unique_digest
-from coordq.work.shards.placement import LIMITS_SHARD
+from coordq.work.limits.model import LIMITS_SHARD
+from coordq.work.tasks._sync.api import TaskHandle
+from coordq.work.tasks.options import unique_digest
 
 Handle = TaskHandle[Any]
 Item = tuple[str, dict[str, Any], dict[str, Any]]

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.listeners import MANY_DELIVERIES, OVERTAKE_MS, PRODUCER_MAILBOX, VISIBILITY_S
 from chaos.workload.retry import retry_until_accepted
-from coordq.bus.consumer_group import ConsumerGroup
 from coordq.errors import AgentNotFound, NotFound, is_error
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 
 if TYPE_CHECKING:
-    from coordq.client.async_api._sync.delivery import Delivery
-    from coordq.client.client import Client
-    from coordq.client.pairs.sync_subscription import Subscription
+    from coordq import Client
+    from coordq.fleet.bus._sync.delivery import Delivery
+    from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 
 BEFORE: Final = 2
 """Messages before the critical one."""

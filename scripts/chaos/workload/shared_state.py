@@ -26,10 +26,10 @@ from chaos.history.journal import Journal, monotonic_ms
 from chaos.history.state_history import TOTAL
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import retry_until_accepted
-from coordq import clock
-from coordq.client.async_api.state._sync.plan import Plan
-from coordq.client.memory._sync.cold_tier import ColdTier
-from coordq.client.memory._sync.tier_mover import TierMover
+from coordq.base import clock
+from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
+from coordq.coordination.memory.tiers._sync.mover import TierMover
+from coordq.coordination.plans._sync.plan import Plan
 from coordq.errors import CoordqError, InvalidInput, NotFound, is_error
 
 PLAN: Final = "release"

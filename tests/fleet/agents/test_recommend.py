@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.confidence_interval import wilson_interval
+from coordq.base.confidence_interval import wilson_interval
 from coordq.fleet.agents.directory import AgentView
 from coordq.fleet.agents.recommend import Recommendation, recommend
 

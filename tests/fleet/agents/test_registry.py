@@ -9,10 +9,10 @@ import pytest
 
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import UnrecognizedData
-from coordq.fleet.agents import registry
-from coordq.fleet.agents.agent_profile import make_profile, read_profile
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.calls import UpdateResult
 from coordq.fleet.agents.directory import AgentQuery, Directory
-from coordq.fleet.agents.registry import UpdateResult
+from coordq.fleet.agents.model import make_profile, read_profile
 from tests.work.shard_client import ShardClient
 
 ANN = make_profile("ann", role="reader", capabilities={"http"}, ttl=60)
@@ -42,13 +42,13 @@ def send_heartbeat(
 def host(shard: ShardClient, worker: str, *agents: str) -> None:
     """Send a heartbeat of a worker, and register its agents."""
     send_heartbeat(shard, worker, *agents)
-    shard.run(registry.set_hosted_agents(worker, dict.fromkeys(agents, ANN)))
+    shard.run(calls.set_hosted_agents(worker, dict.fromkeys(agents, ANN)))
 
 
 def read_directory(shard: ShardClient, directory: Directory | None = None) -> Directory:
     """A directory that is up to date."""
     directory = directory or Directory()
-    directory.apply(shard.run(registry.get_agents(directory.revision)), 0.0)
+    directory.apply(shard.run(calls.get_agents(directory.revision)), 0.0)
     return directory
 
 
@@ -64,8 +64,8 @@ def test_an_agent_stays_known_after_its_last_worker(shard: ShardClient) -> None:
     host(shard, "w1", "ann")
     host(shard, "w2", "ann")
 
-    first = shard.run(registry.clear_hosted_agents("w1"))
-    last = shard.run(registry.clear_hosted_agents("w2"))
+    first = shard.run(calls.clear_hosted_agents("w1"))
+    last = shard.run(calls.clear_hosted_agents("w2"))
     for worker in ("w1", "w2"):
         shard.execute("DEL", shard.key(f"worker:{worker}"))
 
@@ -80,11 +80,11 @@ def test_agents_of_a_crashed_worker_are_offline(shard: ShardClient) -> None:
     shard.execute("DEL", shard.key("worker:w1"))
     before = state(shard, "ann")
 
-    left, _ = shard.run(registry.expire_agents(7))
+    left, _ = shard.run(calls.expire_agents(7))
 
     assert (before, left) == ("offline", 2)
     assert events(shard)[2:] == [("agent-left", "ann"), ("agent-left", "bob")]
-    assert shard.run(registry.expire_agents(7)) == (0, 0)
+    assert shard.run(calls.expire_agents(7)) == (0, 0)
 
 
 def test_an_agent_that_a_worker_removes_is_offline(shard: ShardClient) -> None:
@@ -101,9 +101,9 @@ def test_the_same_description_is_no_new_version(shard: ShardClient) -> None:
     """A hundred workers with the same code are one registration."""
     for number in range(3):
         host(shard, f"w{number}", "ann")
-    shard.run(registry.set_hosted_agents("w1", {"ann": make_profile("ann", role="writer")}))
+    shard.run(calls.set_hosted_agents("w1", {"ann": make_profile("ann", role="writer")}))
 
-    record = shard.run(registry.get_agents()).records["ann"]
+    record = shard.run(calls.get_agents()).records["ann"]
     assert record is not None
     assert record.version == 2
     assert [kind for kind, _ in events(shard)] == ["agent-registered", "agent-updated"]
@@ -111,13 +111,13 @@ def test_the_same_description_is_no_new_version(shard: ShardClient) -> None:
 
 def test_an_external_agent_is_online_while_it_sends_heartbeats(shard: ShardClient) -> None:
     """Then it is offline, until the next one."""
-    shard.run(registry.register_agent("ann", ANN, load=0.5))
+    shard.run(calls.register_agent("ann", ANN, load=0.5))
     here = read_directory(shard).get("ann")
     shard.execute("HSET", shard.key("external-agents"), "ann", "1 60000 ")
     gone = state(shard, "ann")
-    shard.run(registry.expire_agents(7))
+    shard.run(calls.expire_agents(7))
 
-    kept_ms = shard.run(registry.heartbeat_agent("ann"))
+    kept_ms = shard.run(calls.heartbeat_agent("ann"))
 
     assert here is not None
     assert (here.state, here.load, gone, kept_ms) == ("external", 0.5, "offline", 60_000)
@@ -133,9 +133,9 @@ def test_external_agents_cannot_use_the_name_of_a_hosted_one(shard: ShardClient)
     """Its workers decide about it."""
     host(shard, "w1", "ann")
 
-    assert shard.run(registry.register_agent("ann", ANN)) == UpdateResult("hosted", 1)
-    assert shard.run(registry.heartbeat_agent("ann")) == -1
-    assert shard.run(registry.unregister_agent("ann")) == UpdateResult("hosted", 1)
+    assert shard.run(calls.register_agent("ann", ANN)) == UpdateResult("hosted", 1)
+    assert shard.run(calls.heartbeat_agent("ann")) == -1
+    assert shard.run(calls.unregister_agent("ann")) == UpdateResult("hosted", 1)
 
 
 def test_one_of_many_first_registrations_wins(engine: Engine, shard: ShardClient) -> None:
@@ -145,7 +145,7 @@ def test_one_of_many_first_registrations_wins(engine: Engine, shard: ShardClient
     with ThreadPoolExecutor(8) as pool:
         done = list(
             pool.map(
-                lambda one: engine.run(registry.register_agent("ann", one, expected_version=0)),
+                lambda one: engine.run(calls.register_agent("ann", one, expected_version=0)),
                 profiles,
             )
         )
@@ -156,16 +156,16 @@ def test_one_of_many_first_registrations_wins(engine: Engine, shard: ShardClient
 
 def test_changes_by_version_lose_nothing(engine: Engine, shard: ShardClient) -> None:
     """Each of eight threads adds a word, and tries again after a conflict."""
-    engine.run(registry.register_agent("ann", ANN))
+    engine.run(calls.register_agent("ann", ANN))
 
     def add(number: int) -> None:
         verdict = "conflict"
         while verdict == "conflict":
-            record = engine.run(registry.get_agents(live=False)).records["ann"]
+            record = engine.run(calls.get_agents(live=False)).records["ann"]
             assert record is not None
             words = json.loads(record.overrides).get("interests", "")
             said = json.dumps({"interests": f"{words} w{number}"})
-            change = registry.override_agent("ann", said, version=record.version, by="eve")
+            change = calls.override_agent("ann", said, version=record.version, by="eve")
             verdict = engine.run(change).status
 
     with ThreadPoolExecutor(8) as pool:
@@ -186,8 +186,8 @@ def test_workers_that_start_and_stop_at_once_are_counted_right(
         worker = f"w{number}"
         with open_engine(redis_url, namespace=shard.engine.namespace) as engine:
             for _ in range(20):
-                engine.run(registry.set_hosted_agents(worker, {"ann": ANN, f"own{number}": ANN}))
-                engine.run(registry.clear_hosted_agents(worker))
+                engine.run(calls.set_hosted_agents(worker, {"ann": ANN, f"own{number}": ANN}))
+                engine.run(calls.clear_hosted_agents(worker))
 
     for number in range(4):
         send_heartbeat(shard, f"w{number}", "ann")
@@ -210,8 +210,8 @@ def test_a_stand_in_ends_when_the_agent_returns(shard: ShardClient) -> None:
     """Two agents must not read one mailbox."""
     host(shard, "w1", "ann")
     host(shard, "w2", "bob")
-    shard.run(registry.clear_hosted_agents("w1"))
-    shard.run(registry.set_stand_in("ann", "bob", set_by="eve"))
+    shard.run(calls.clear_hosted_agents("w1"))
+    shard.run(calls.set_stand_in("ann", "bob", set_by="eve"))
     stood = read_directory(shard).stand_ins()
 
     host(shard, "w1", "ann")
@@ -229,11 +229,11 @@ def test_a_stand_in_starts_when_the_agent_is_offline_for_long_enough(shard: Shar
     """The first of its list that is online; a restart is shorter than the delay."""
     host(shard, "w1", "ann")
     host(shard, "w2", "bob")
-    shard.run(registry.override_agent("ann", '{"stand_ins":["eve","bob"]}', version=1, by="op"))
-    shard.run(registry.clear_hosted_agents("w1"))
+    shard.run(calls.override_agent("ann", '{"stand_ins":["eve","bob"]}', version=1, by="op"))
+    shard.run(calls.clear_hosted_agents("w1"))
 
-    early = shard.run(registry.expire_agents(7, after_s=60))
-    late = shard.run(registry.expire_agents(7, after_s=0))
+    early = shard.run(calls.expire_agents(7, after_s=60))
+    late = shard.run(calls.expire_agents(7, after_s=0))
 
     assert (early, late) == ((0, 0), (0, 1))
     assert read_directory(shard).stand_ins()["ann"].by == "bob"
@@ -242,23 +242,23 @@ def test_a_stand_in_starts_when_the_agent_is_offline_for_long_enough(shard: Shar
 def test_stand_ins_form_no_circle(shard: ShardClient) -> None:
     """A message would be passed on for ever."""
     host(shard, "w1", "ann", "bob", "eve")
-    shard.run(registry.set_stand_in("ann", "bob", set_by="op"))
-    shard.run(registry.set_stand_in("bob", "eve", set_by="op"))
+    shard.run(calls.set_stand_in("ann", "bob", set_by="op"))
+    shard.run(calls.set_stand_in("bob", "eve", set_by="op"))
 
-    assert shard.run(registry.set_stand_in("eve", "ann", set_by="op")) == "circle"
-    assert shard.run(registry.set_stand_in("ann", "ann", set_by="op")) == "circle"
-    assert shard.run(registry.set_stand_in("nobody", "ann", set_by="op")) == "unknown"
-    assert shard.run(registry.set_stand_in("ann", "nobody", set_by="op")) == "nobody"
+    assert shard.run(calls.set_stand_in("eve", "ann", set_by="op")) == "circle"
+    assert shard.run(calls.set_stand_in("ann", "ann", set_by="op")) == "circle"
+    assert shard.run(calls.set_stand_in("nobody", "ann", set_by="op")) == "unknown"
+    assert shard.run(calls.set_stand_in("ann", "nobody", set_by="op")) == "nobody"
 
 
 def test_a_deleted_agent_is_no_stand_in(shard: ShardClient) -> None:
     """Its entry is removed as well."""
     for name in ("ann", "bob"):
-        shard.run(registry.register_agent(name, ANN))
-    shard.run(registry.set_stand_in("ann", "bob", set_by="op"))
+        shard.run(calls.register_agent(name, ANN))
+    shard.run(calls.set_stand_in("ann", "bob", set_by="op"))
     directory = read_directory(shard)
 
-    shard.run(registry.unregister_agent("bob", delete=True))
+    shard.run(calls.unregister_agent("bob", delete=True))
     read_directory(shard, directory)
 
     assert directory.stand_ins() == {}
@@ -271,12 +271,12 @@ def test_a_deleted_agent_is_no_stand_in(shard: ShardClient) -> None:
 def test_a_directory_reads_only_changes(shard: ShardClient) -> None:
     """One changed agent does not cost a thousand."""
     for number in range(20):
-        shard.run(registry.register_agent(f"a{number}", ANN))
+        shard.run(calls.register_agent(f"a{number}", ANN))
     directory = read_directory(shard)
-    shard.run(registry.override_agent("a7", '{"weight":3.0}', version=1, by="op"))
-    shard.run(registry.unregister_agent("a8", delete=True))
+    shard.run(calls.override_agent("a7", '{"weight":3.0}', version=1, by="op"))
+    shard.run(calls.unregister_agent("a8", delete=True))
 
-    news = shard.run(registry.get_agents(directory.revision, live=False))
+    news = shard.run(calls.get_agents(directory.revision, live=False))
     directory.apply(news, 0.0)
 
     assert set(news.records) == {"a7", "a8"}
@@ -284,12 +284,12 @@ def test_a_directory_reads_only_changes(shard: ShardClient) -> None:
     changed = directory.get("a7")
     assert changed is not None
     assert (changed.weight, directory.get("a8")) == (3.0, None)
-    assert shard.run(registry.get_agents(directory.revision, live=False)).records == {}
+    assert shard.run(calls.get_agents(directory.revision, live=False)).records == {}
 
 
 def test_a_directory_is_read_again_when_the_registry_was_lost(shard: ShardClient) -> None:
     """A Redis that lost its data is at an older revision."""
-    shard.run(registry.register_agent("ann", ANN))
+    shard.run(calls.register_agent("ann", ANN))
     directory = read_directory(shard)
     shard.execute("UNLINK", "-", *shard.keys_of_shard())
 
@@ -300,7 +300,7 @@ def test_a_directory_is_read_again_when_the_registry_was_lost(shard: ShardClient
 
 def test_an_invalid_entry_does_not_hide_others(shard: ShardClient) -> None:
     """It is left out."""
-    shard.run(registry.register_agent("ann", ANN))
+    shard.run(calls.register_agent("ann", ANN))
     for name, text in (("eve", "junk"), ("eva", "1 1 1 1 o\n[1]\n{}"), ("ev", "1 1 1 1 o\n{\n")):
         shard.execute("HSET", shard.key("agents"), name, text)
     shard.execute("HSET", shard.key("stand-ins"), "ann", "junk")
@@ -317,11 +317,9 @@ def test_agents_match_all_criteria(shard: ShardClient) -> None:
     send_heartbeat(shard, "w2", "bob", busy=1)
     ann = make_profile("ann", role="reader", capabilities={"http", "pdf"}, interests="News of rail")
     bob = make_profile("bob", role="reader", capabilities={"http"}, tasks=["read"])
-    shard.run(registry.set_hosted_agents("w1", {"ann": ann}))
-    shard.run(registry.set_hosted_agents("w2", {"bob": bob}))
-    shard.run(
-        registry.register_agent("eve", make_profile("eve", role="writer", zone="mars", ttl=60))
-    )
+    shard.run(calls.set_hosted_agents("w1", {"ann": ann}))
+    shard.run(calls.set_hosted_agents("w2", {"bob": bob}))
+    shard.run(calls.register_agent("eve", make_profile("eve", role="writer", zone="mars", ttl=60)))
     directory = read_directory(shard)
 
     def names(**given: object) -> list[str]:

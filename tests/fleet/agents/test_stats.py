@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.fleet.agents.stats import AgentStats, summarize
-from coordq.fleet.metrics import RateMeter
+from coordq.fleet.supervisor.metrics import RateMeter
+from coordq.work.worker.agent_stats import AgentStats, summarize
 
 
 def counts(succeeded: int = 0, failed: int = 0, worked_ms: int = 0, running: int = 0) -> Any:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet.agents import registry, totals
-from coordq.fleet.agents.agent_profile import make_profile
-from coordq.fleet.agents.registry import UpdateResult
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.calls import UpdateResult
+from coordq.fleet.agents.model import make_profile
+from coordq.work.tasks.calls import agent_totals
 from tests.fleet.consistency.lost_reply_cases import case
 from tests.work.consistency.lost_reply_cases import Check
 from tests.work.shard_client import ShardClient
@@ -23,7 +24,7 @@ def kinds(shard: ShardClient) -> list[str]:
 def register_external(shard: ShardClient, *names: str) -> None:
     """Register external agents."""
     for name in names:
-        shard.run(registry.register_agent(name, READER))
+        shard.run(calls.register_agent(name, READER))
 
 
 @case
@@ -39,14 +40,14 @@ def set_hosted_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
         )
         assert kinds(shard) == ["agent-registered"]
 
-    return registry.set_hosted_agents("w1", {"ann": READER}), check
+    return calls.set_hosted_agents("w1", {"ann": READER}), check
 
 
 @case
 def clear_hosted_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It has one event."""
     shard.heartbeat(worker="w1")
-    shard.run(registry.set_hosted_agents("w1", {"ann": READER}))
+    shard.run(calls.set_hosted_agents("w1", {"ann": READER}))
 
     def check(_: Any) -> None:
         assert (
@@ -56,7 +57,7 @@ def clear_hosted_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
         )
         assert kinds(shard) == ["agent-registered", "agent-left"]
 
-    return registry.clear_hosted_agents("w1"), check
+    return calls.clear_hosted_agents("w1"), check
 
 
 @case
@@ -67,7 +68,7 @@ def register_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert done == UpdateResult("ok", 1)
         assert kinds(shard) == ["agent-registered"]
 
-    return registry.register_agent("ann", READER, expected_version=0), check
+    return calls.register_agent("ann", READER, expected_version=0), check
 
 
 @case
@@ -79,7 +80,7 @@ def heartbeat_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert left_ms == 60_000
         assert kinds(shard) == ["agent-registered"]
 
-    return registry.heartbeat_agent("ann"), check
+    return calls.heartbeat_agent("ann"), check
 
 
 @case
@@ -91,7 +92,7 @@ def override_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert done == UpdateResult("ok", 2)
         assert kinds(shard) == ["agent-registered", "agent-updated"]
 
-    return registry.override_agent("ann", '{"weight":2.0}', version=1, by="bob"), check
+    return calls.override_agent("ann", '{"weight":2.0}', version=1, by="bob"), check
 
 
 @case
@@ -103,7 +104,7 @@ def unregister_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert done.status == "gone"
         assert kinds(shard) == ["agent-registered", "agent-left"]
 
-    return registry.unregister_agent("ann"), check
+    return calls.unregister_agent("ann"), check
 
 
 @case
@@ -114,7 +115,7 @@ def get_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(news: Any) -> None:
         assert list(news.records) == ["ann"]
 
-    return registry.get_agents(), check
+    return calls.get_agents(), check
 
 
 @case
@@ -126,7 +127,7 @@ def set_stand_in(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert verdict == "ok"
         assert kinds(shard).count("stand-in") == 1
 
-    return registry.set_stand_in("ann", "bob", set_by="eve"), check
+    return calls.set_stand_in("ann", "bob", set_by="eve"), check
 
 
 @case
@@ -134,13 +135,13 @@ def expire_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The agent goes offline once, and is replaced once."""
     register_external(shard, "bob")
     shard.heartbeat(worker="w1")
-    shard.run(registry.set_hosted_agents("w1", {"ann": make_profile("ann", stand_ins=["bob"])}))
+    shard.run(calls.set_hosted_agents("w1", {"ann": make_profile("ann", stand_ins=["bob"])}))
     shard.execute("DEL", shard.key("worker:w1"))
 
     def check(_: Any) -> None:
         assert kinds(shard)[2:] == ["agent-left", "stand-in"]
 
-    return registry.expire_agents(7, after_s=0), check
+    return calls.expire_agents(7, after_s=0), check
 
 
 @case
@@ -150,5 +151,5 @@ def add_agent_totals(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert shard.execute("HGET", shard.key("agent-totals"), "ann") == b"2 1 30"
 
-    counts = {"ann": totals.AgentTotals(2, 1, 30)}
-    return totals.add_agent_totals("w1", counts, {}, keep_ms=600_000), check
+    counts = {"ann": agent_totals.AgentTotals(2, 1, 30)}
+    return agent_totals.add_agent_totals("w1", counts, {}, keep_ms=600_000), check

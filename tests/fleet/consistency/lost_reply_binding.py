@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet import election, store_binding, stored_settings
-from coordq.fleet.agents import registry
-from coordq.fleet.agents.agent_profile import make_profile
-from coordq.fleet.stored_settings import StoredSettings, StoredTopology
+from coordq.fleet.agents import calls as agent_calls
+from coordq.fleet.agents.model import make_profile
+from coordq.fleet.supervisor import calls, election_mode, stored_settings
+from coordq.fleet.supervisor.stored_settings import StoredSettings, StoredTopology
 from tests.fleet.consistency.lost_reply_cases import CANDIDATE, case
 from tests.work.consistency.lost_reply_cases import Check
 from tests.work.shard_client import ShardClient
@@ -28,7 +28,7 @@ def has_events(shard: ShardClient, *kinds: str) -> Check:
 @case
 def get_binding(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    return store_binding.get_binding(), has_events(shard)
+    return election_mode.get_binding(), has_events(shard)
 
 
 @case
@@ -36,17 +36,17 @@ def register_candidate(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It is listed once, and does not lead."""
 
     def check(_: Any) -> None:
-        status = shard.run(election.get_leader())
+        status = shard.run(calls.get_leader())
         assert (status.leader, len(status.supervisors)) == (None, 1)
 
-    return store_binding.register_candidate(0, CANDIDATE), check
+    return election_mode.register_candidate(0, CANDIDATE), check
 
 
 @case
 def confirm_leader(shard: ShardClient) -> tuple[Call[Any], Check]:
     """There is one election."""
-    server = shard.run(store_binding.register_candidate(0, CANDIDATE)).server
-    call = store_binding.confirm_leader(0, CANDIDATE, epoch=7, server=server, store_id="s", url="u")
+    server = shard.run(election_mode.register_candidate(0, CANDIDATE)).server
+    call = election_mode.confirm_leader(0, CANDIDATE, epoch=7, server=server, store_id="s", url="u")
     return call, has_events(shard, "leader-elected")
 
 
@@ -54,7 +54,7 @@ def confirm_leader(shard: ShardClient) -> tuple[Call[Any], Check]:
 def report_majority(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The shard becomes read-only once."""
     shard.execute("HSET", shard.key("store-binding"), "id", "s")
-    call = store_binding.report_majority(0, "s", reached=False, by="a")
+    call = election_mode.report_majority(0, "s", reached=False, by="a")
     return call, has_events(shard, "read-only")
 
 
@@ -64,9 +64,9 @@ def unbind(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.execute("HSET", shard.key("store-binding"), "id", "s")
 
     def check(_: Any) -> None:
-        assert shard.run(election.acquire_leadership(CANDIDATE)).is_leader
+        assert shard.run(calls.acquire_leadership(CANDIDATE)).is_leader
 
-    return store_binding.unbind(0), check
+    return election_mode.unbind(0), check
 
 
 @case
@@ -78,7 +78,7 @@ def copy_settings(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def copy_overrides(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The agent gets one new version."""
-    shard.run(registry.register_agent("ann", make_profile("ann")))
+    shard.run(agent_calls.register_agent("ann", make_profile("ann")))
     shard.run(stored_settings.copy_settings("s", 1, StoredSettings()))
     call = stored_settings.copy_overrides(1, SETTINGS, ["ann"], last=True)
     return call, has_events(shard, "agent-registered", "agent-updated")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet.breaker import store
-from coordq.fleet.breaker.store import CallReport
-from coordq.fleet.breaker.thresholds import Thresholds
-from tests.fleet.breaker.breaker_helpers import pass_time, read_breaker
+from coordq.fleet.breakers import calls
+from coordq.fleet.breakers.calls import CallReport
+from coordq.fleet.breakers.model import Thresholds
+from tests.fleet.breakers.breaker_helpers import pass_time, read_breaker
 from tests.fleet.consistency.lost_reply_topology import case
 from tests.work.consistency.lost_reply_cases import Check
 from tests.work.shard_client import ShardClient
@@ -25,13 +25,13 @@ def record_failures(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert (answer.state, view.opened, view.total_failures) == ("open", 1, 5)
         assert [event.kind for event in shard.events()] == ["breaker-opened"]
 
-    return store.record_calls("api", FIVE), check
+    return calls.record_calls("api", FIVE), check
 
 
 @case
 def request_probe(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The repetition gets the same probe."""
-    shard.run(store.record_calls("api", FIVE))
+    shard.run(calls.record_calls("api", FIVE))
     pass_time(shard, 30_000)
 
     def check(answer: Any) -> None:
@@ -39,21 +39,21 @@ def request_probe(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert answer.token
         assert read_breaker(shard, "api").probes_running == 1
 
-    return store.record_calls("api", ask=True), check
+    return calls.record_calls("api", ask=True), check
 
 
 @case
 def record_probe(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The probe counts once, and does not close the breaker alone."""
-    shard.run(store.record_calls("api", FIVE))
+    shard.run(calls.record_calls("api", FIVE))
     pass_time(shard, 30_000)
-    token = shard.run(store.record_calls("api", ask=True)).token
+    token = shard.run(calls.record_calls("api", ask=True)).token
 
     def check(_: Any) -> None:
         view = read_breaker(shard, "api")
         assert (view.state, view.probes_succeeded, view.probes_running) == ("half-open", 1, 0)
 
-    return store.record_calls("api", CallReport(calls=1, token=token, outcome="good")), check
+    return calls.record_calls("api", CallReport(calls=1, token=token, outcome="good")), check
 
 
 @case
@@ -64,7 +64,7 @@ def override_breaker(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert read_breaker(shard, "api").forced == "open"
         assert [event.kind for event in shard.events()] == ["breaker-opened"]
 
-    return store.override("api", "open", by="ada"), check
+    return calls.override("api", "open", by="ada"), check
 
 
 @case
@@ -74,15 +74,15 @@ def set_thresholds(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert read_breaker(shard, "api").thresholds == Thresholds(failures=2)
 
-    return store.set_thresholds("api", Thresholds(failures=2)), check
+    return calls.set_thresholds("api", Thresholds(failures=2)), check
 
 
 @case
 def get_breakers(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    shard.run(store.record_calls("api", FIVE))
+    shard.run(calls.record_calls("api", FIVE))
 
     def check(found: Any) -> None:
         assert [view.subject for view in found] == ["api"]
 
-    return store.get_breakers(), check
+    return calls.get_breakers(), check

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet import election, leader_reports
-from coordq.fleet.election import LeaderCandidate
-from coordq.fleet.leader_events import add_leader_events
+from coordq.fleet.supervisor import calls
+from coordq.fleet.supervisor.calls import LeaderCandidate, add_leader_events
 from tests.work.consistency.lost_reply_cases import Case, Check
 from tests.work.shard_client import ShardClient
 
@@ -29,19 +28,19 @@ def acquire_leadership(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert answer.is_leader
         assert [event.fence for event in shard.events()] == [answer.leader.epoch]
 
-    return election.acquire_leadership(CANDIDATE), check
+    return calls.acquire_leadership(CANDIDATE), check
 
 
 @case
 def release_leadership(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It hands over once, and does not affect a new leader."""
-    shard.run(election.acquire_leadership(CANDIDATE))
+    shard.run(calls.acquire_leadership(CANDIDATE))
 
     def check(_: Any) -> None:
         assert [event.kind for event in shard.events()] == ["leader-elected", "leader-resigned"]
         assert shard.execute("LLEN", shard.key("handover")) == 1
 
-    return election.release_leadership("a"), check
+    return calls.release_leadership("a"), check
 
 
 @case
@@ -51,18 +50,18 @@ def publish_epoch(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert shard.execute("GET", shard.key("epoch")) == b"7"
 
-    return election.publish_epoch(0, 7), check
+    return calls.publish_epoch(0, 7), check
 
 
 @case
 def get_leader(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    shard.run(election.acquire_leadership(CANDIDATE))
+    shard.run(calls.acquire_leadership(CANDIDATE))
 
     def check(seen: Any) -> None:
         assert seen.leader.name == "a"
 
-    return election.get_leader(), check
+    return calls.get_leader(), check
 
 
 @case
@@ -80,9 +79,9 @@ def set_leader_report(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The same report is stored again."""
 
     def check(_: Any) -> None:
-        assert shard.run(leader_reports.get_leader_reports("rates")) == {"rates": {"done": 3}}
+        assert shard.run(calls.get_leader_reports("rates")) == {"rates": {"done": 3}}
 
-    return leader_reports.set_leader_report(7, "rates", {"done": 3}, 60_000), check
+    return calls.set_leader_report(7, "rates", {"done": 3}, 60_000), check
 
 
 @case
@@ -92,4 +91,4 @@ def get_leader_reports(_: ShardClient) -> tuple[Call[Any], Check]:
     def check(seen: Any) -> None:
         assert seen == {}
 
-    return leader_reports.get_leader_reports(), check
+    return calls.get_leader_reports(), check

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet import read_only as modes
-from coordq.fleet import spawner_registry
-from coordq.fleet.membership import member_list, status
-from coordq.fleet.membership.member_list import Member, MemberChange, WorkerHealth
+from coordq.fleet.supervisor import spawner_registry
+from coordq.fleet.supervisor.membership import member_list, status
+from coordq.fleet.supervisor.membership.member_list import Member, MemberChange, WorkerHealth
+from coordq.work.tasks.calls import read_only as modes
+from coordq.work.worker import remote_commands
 from tests.fleet.consistency.lost_reply_cases import case
 from tests.work.consistency.lost_reply_cases import Check
 from tests.work.shard_client import ShardClient
@@ -170,10 +171,10 @@ def reply_to_command(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It may arrive twice; the last reply ends the command once."""
 
     def check(_: Any) -> None:
-        key = shard.key(f"inbox:{spawner_registry.reply_inbox_name('o1')}")
+        key = shard.key(f"inbox:{remote_commands.reply_inbox_name('o1')}")
         assert set(shard.execute("LRANGE", key, 0, -1)) == {b'{"say":"done"}'}
 
-    return spawner_registry.reply_to_command("o1", {"say": "done"}), check
+    return remote_commands.reply_to_command("o1", {"say": "done"}), check
 
 
 @case

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet.topology import store
+from coordq.fleet.topology import calls
 from coordq.fleet.topology.factory import make_topology
 from tests.work.consistency.lost_reply_cases import Case, Check
 from tests.work.shard_client import ShardClient
@@ -26,41 +26,41 @@ def set_topology(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(version: Any) -> None:
         assert version == 1
-        assert [one.version for one in shard.run(store.get_history())] == [1]
+        assert [one.version for one in shard.run(calls.get_history())] == [1]
         assert [event.kind for event in shard.events()] == ["topology-changed"]
 
-    return store.set_topology(MESH, expected_version=0, by="ada"), check
+    return calls.set_topology(MESH, expected_version=0, by="ada"), check
 
 
 @case
 def remove_topology(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It is removed once."""
-    shard.run(store.set_topology(MESH, by="ada"))
+    shard.run(calls.set_topology(MESH, by="ada"))
 
     def check(version: Any) -> None:
         assert version == 2
-        assert shard.run(store.get_topology()).topology is None
+        assert shard.run(calls.get_topology()).topology is None
 
-    return store.set_topology(None, expected_version=1, by="ada"), check
+    return calls.set_topology(None, expected_version=1, by="ada"), check
 
 
 @case
 def get_topology(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    shard.run(store.set_topology(MESH, by="ada"))
+    shard.run(calls.set_topology(MESH, by="ada"))
 
     def check(seen: Any) -> None:
         assert (seen.version, seen.topology) == (1, MESH)
 
-    return store.get_topology(), check
+    return calls.get_topology(), check
 
 
 @case
 def get_topology_history(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
-    shard.run(store.set_topology(MESH, by="ada"))
+    shard.run(calls.set_topology(MESH, by="ada"))
 
     def check(seen: Any) -> None:
         assert [one.version for one in seen] == [1]
 
-    return store.get_history(), check
+    return calls.get_history(), check

@@ -10,7 +10,7 @@ import pytest
 from coordq.engine import keys
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import InvalidOption, StaleEpoch
-from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership, publish_epoch
 from tests.lua_keys import lua_key
 from tests.replicas import Pair, cut
 from tests.servers import HOST, Server

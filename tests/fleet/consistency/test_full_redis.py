@@ -9,17 +9,18 @@ import pytest
 
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import RedisFull
-from coordq.fleet.agents import registry
-from coordq.fleet.agents.agent_profile import make_profile
-from coordq.fleet.election import (
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.model import make_profile
+from coordq.fleet.supervisor.calls import (
     LeaderCandidate,
     acquire_leadership,
+    add_leader_events,
+    get_leader_reports,
     publish_epoch,
     release_leadership,
+    set_leader_report,
 )
-from coordq.fleet.leader_events import add_leader_events
-from coordq.fleet.leader_reports import get_leader_reports, set_leader_report
-from coordq.fleet.membership.member_list import (
+from coordq.fleet.supervisor.membership.member_list import (
     MemberChange,
     WorkerInfo,
     forget_worker,
@@ -28,14 +29,13 @@ from coordq.fleet.membership.member_list import (
     set_fleet_policy,
     update_members,
 )
-from coordq.fleet.read_only import end_read_only, set_read_only
-from coordq.fleet.spawner_registry import (
+from coordq.fleet.supervisor.spawner_registry import (
     list_spawners,
     register_spawner,
-    reply_inbox_name,
-    reply_to_command,
     send_spawner_command,
 )
+from coordq.work.tasks.calls.read_only import end_read_only, set_read_only
+from coordq.work.worker.remote_commands import reply_inbox_name, reply_to_command
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
@@ -105,17 +105,17 @@ def test_agents_join_and_leave_when_redis_is_full(full: ShardClient) -> None:
     """Changes of what is stored about an agent are refused."""
     profile = make_profile("ann", ttl=60)
     full.heartbeat(worker="w1")
-    full.run(registry.set_hosted_agents("w1", {"ann": profile, "bob": profile}))
-    full.run(registry.set_stand_in("ann", "bob", set_by="op"))
-    left = full.run(registry.clear_hosted_agents("w1"))
-    full.run(registry.expire_agents(7, after_s=0))
-    full.run(registry.unregister_agent("bob", delete=True))
+    full.run(calls.set_hosted_agents("w1", {"ann": profile, "bob": profile}))
+    full.run(calls.set_stand_in("ann", "bob", set_by="op"))
+    left = full.run(calls.clear_hosted_agents("w1"))
+    full.run(calls.expire_agents(7, after_s=0))
+    full.run(calls.unregister_agent("bob", delete=True))
 
     assert left == ["ann", "bob"]
-    assert list(full.run(registry.get_agents()).records) == ["ann"]
+    assert list(full.run(calls.get_agents()).records) == ["ann"]
     for refused in (
-        registry.register_agent("eve", profile),
-        registry.override_agent("ann", "{}", version=1, by="op"),
+        calls.register_agent("eve", profile),
+        calls.override_agent("ann", "{}", version=1, by="op"),
     ):
         with pytest.raises(RedisFull):
             full.run(refused)

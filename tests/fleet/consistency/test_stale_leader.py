@@ -10,7 +10,7 @@ from coordq.engine import scripts
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import StaleEpoch
-from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership, publish_epoch
 from tests.work.shard_client import ShardClient
 
 SHARDS = 3
@@ -37,10 +37,10 @@ def send(engine: Engine, name: str, shard: int, epoch: int) -> Any:
 def test_the_scripts_of_the_leader_are_found() -> None:
     """An empty list would pass every test."""
     assert {
-        "work/reclaim_expired",
-        "work/cleanup",
-        "fleet/add_leader_events",
-        "fleet/publish_epoch",
+        "tasks/reclaim_expired",
+        "tasks/cleanup",
+        "supervisor/add_leader_events",
+        "supervisor/publish_epoch",
     } <= set(LEADERS_SCRIPTS)
 
 
@@ -67,7 +67,7 @@ def test_a_shard_learns_the_epoch_from_the_first_write(
 ) -> None:
     """A service may be faster than the announcement, or the shard was away then."""
     engine.run(publish_epoch(1, 5))
-    send(engine, "work/promote_due", 1, 7)
+    send(engine, "tasks/promote_due", 1, 7)
 
     with pytest.raises(StaleEpoch):
-        send(engine, "work/promote_due", 1, 5)
+        send(engine, "tasks/promote_due", 1, 5)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from coordq.fleet.topology.access import AccessView
 from coordq.fleet.topology.diff import compare
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.topology import Topology
+from coordq.fleet.topology.model import Topology
 
 FIVE = ("a", "b", "c", "d", "e")
 ALL: dict[str, Topology] = {

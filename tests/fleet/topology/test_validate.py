@@ -13,7 +13,7 @@ from coordq.errors import InvalidInput
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.graph import articulation_points, find_cycle, make_graph
 from coordq.fleet.topology.metrics import measure
-from coordq.fleet.topology.topology import Pair, Topology, read_topology
+from coordq.fleet.topology.model import Pair, Topology, read_topology
 from coordq.fleet.topology.validate import check_topology, count_links, find_problems
 from tests.raising import raises_code
 

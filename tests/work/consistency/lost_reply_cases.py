@@ -6,25 +6,18 @@ from collections.abc import Callable
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work import (
-    cancel,
-    claim,
-    code_versions,
-    dead_letters,
-    external_claim,
-    finish,
-    queries,
-    queue,
-    task_output,
-)
-from coordq.work import enqueue as ordering
-from coordq.work import heartbeat as work_heartbeat
-from coordq.work.events import add_event as note
-from coordq.work.finish import TaskOutcome
-from coordq.work.spawn import keep_tasks
-from coordq.work.task import TaskState
+from coordq.work.claims import calls as claim_calls
+from coordq.work.handlers.spawn import keep_tasks
+from coordq.work.tasks.calls import cancel, claim, code_versions, finish, queries, task_data
+from coordq.work.tasks.calls import enqueue as ordering
+from coordq.work.tasks.calls import heartbeat as work_heartbeat
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.dead_letters import calls
+from coordq.work.tasks.events.model import add_event as note
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.queues import calls as queue_calls
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
-from tests.work.spawn_helpers import spawn_call
+from tests.work.tasks.retention.spawn_helpers import spawn_call
 
 Check = Callable[[Any], None]
 Case = Callable[[ShardClient], tuple[Call[Any], Check]]
@@ -268,7 +261,7 @@ def requeue(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert (shard.queue().ready, shard.event_kinds(task_id).count("requeued")) == (1, 1)
 
-    return dead_letters.requeue_tasks([task_id]), check
+    return calls.requeue_tasks([task_id]), check
 
 
 @case
@@ -280,7 +273,7 @@ def delete_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert not [name for name in shard.keys_of_shard() if task_id in name]
 
-    return dead_letters.delete_tasks([task_id]), check
+    return calls.delete_tasks([task_id]), check
 
 
 @case
@@ -315,7 +308,7 @@ def purge(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert (shard.queue().ready, shard.queue().cancelled) == (0, 5)
 
-    return queue.purge_queue(0, "default"), check
+    return queue_calls.purge_queue(0, "default"), check
 
 
 @case
@@ -325,7 +318,7 @@ def set_queue_options(_: ShardClient) -> tuple[Call[Any], Check]:
     def check(after: Any) -> None:
         assert (after.paused, after.max_backlog) == (True, 9)
 
-    return queue.set_queue_options(0, "default", paused=True, max_backlog=9), check
+    return queue_calls.set_queue_options(0, "default", paused=True, max_backlog=9), check
 
 
 @case
@@ -352,7 +345,7 @@ def append_output(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.task(task_id).progress == {"at": 1}
         assert b"hello" in shard.execute("LRANGE", shard.key(f"log:{task_id}"), 0, -1)
 
-    return task_output.append_output(held.key, progress={"at": 1}, lines=["hello"]), check
+    return task_data.append_output(held.key, progress={"at": 1}, lines=["hello"]), check
 
 
 @case
@@ -395,19 +388,19 @@ def get_namespace_stats(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(seen: Any) -> None:
         assert seen.queues[0].ready == 1
 
-    return queue.get_namespace_stats(0), check
+    return queue_calls.get_namespace_stats(0), check
 
 
 @case
 def list_ready_routes(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It reads, and notes who asks."""
     shard.enqueue()
-    claimant = external_claim.Claimant("ada", "", (), (), ("default",), 60_000)
+    claimant = claim_calls.Claimant("ada", "", (), (), ("default",), 60_000)
 
     def check(ready: Any) -> None:
         assert len(ready.routes["default"]) == shard.queue().ready == 1
 
-    return external_claim.list_ready_routes(0, claimant), check
+    return claim_calls.list_ready_routes(0, claimant), check
 
 
 @case
@@ -419,7 +412,7 @@ def list_external_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(page: Any) -> None:
         assert list(page[1]) == [held.key.encode()]
 
-    return external_claim.list_external_claims(0, 0), check
+    return claim_calls.list_external_claims(0, 0), check
 
 
 @case
@@ -431,4 +424,4 @@ def renew_claim(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(status: Any) -> None:
         assert (status.verdict, status.claim) == ("held", held)
 
-    return external_claim.renew_claim(held.key, 60_000, with_args=True), check
+    return claim_calls.renew_claim(held.key, 60_000, with_args=True), check

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work.audit.checks import count_unfinished_page
-from coordq.work.finish import TaskOutcome, finish
-from coordq.work.flow import store
-from coordq.work.flow.plan import Edge
-from coordq.work.flow.status.queries import get_flow, get_graph_page, list_flows
+from coordq.work.flows import calls as flow_calls
+from coordq.work.flows.model import Edge
+from coordq.work.flows.status.calls import get_flow, get_graph_page, list_flows
+from coordq.work.tasks.audit.calls import count_unfinished_page
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.flow_client import FlowClient, after, plan, step
+from tests.work.flows.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
 
@@ -20,13 +20,13 @@ def flow_stage_page(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The page is stored once, with its dependency counts and edges."""
     parents = [step(f"p{n}") for n in range(3)]
     submitted = plan(*parents, step("join", *parents))
-    (call,) = store.stage_pages(submitted)
+    (call,) = flow_calls.stage_pages(submitted)
 
     def check(_: Any) -> None:
         flows = FlowClient(shard)
         assert flows.fields(submitted)["total"] == flows.fields(submitted)["left"] == "4"
         assert shard.execute("LLEN", shard.key(f"children:{submitted.id}")) == 3
-        shard.run(store.start(submitted))
+        shard.run(flow_calls.start(submitted))
         flows.end("p0", "p1", "p2")
         flows.end("join")
         assert flows.outcome(submitted) == "succeeded"
@@ -46,7 +46,7 @@ def flow_start(shard: ShardClient) -> tuple[Call[Any], Check]:
         kinds = [event.kind for event in shard.events() if event.subject == submitted.id]
         assert kinds == ["flow-started"]
 
-    return store.start(submitted, mailbox="m"), check
+    return flow_calls.start(submitted, mailbox="m"), check
 
 
 @case
@@ -76,7 +76,7 @@ def flow_add_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     submitted = flows.start(root, child)
     held = flows.take()["root"]
     new = step("new", root)
-    (call,) = store.add_tasks(submitted.id, [new], [(child.id, after(new))], added_by=held.key)
+    (call,) = flow_calls.add_tasks(submitted.id, [new], [(child.id, after(new))], added_by=held.key)
 
     def check(_: Any) -> None:
         assert flows.fields(submitted)["total"] == "3"
@@ -99,7 +99,7 @@ def add_dependent_task(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.finish_one(shard.claim_only()) == "ok"
         assert shard.queue().succeeded == 2
 
-    return store.add_dependent_task(dependent, [Edge(parent)]), check
+    return flow_calls.add_dependent_task(dependent, [Edge(parent)]), check
 
 
 @case
@@ -116,7 +116,7 @@ def flow_cancel(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert flows.outcome(submitted) == "cancelled"
         assert shard.queue().cancelled == 2
 
-    return store.cancel(submitted.id), check
+    return flow_calls.cancel(submitted.id), check
 
 
 @case
@@ -129,7 +129,7 @@ def flow_retry(shard: ShardClient) -> tuple[Call[Any], Check]:
     held = flows.take()
     flows.finish(held["good"])
     flows.finish(held["bad"], "failed")
-    call = store.retry(submitted.id, retry_id="n")
+    call = flow_calls.retry(submitted.id, retry_id="n")
 
     def check(_: Any) -> None:
         while shard.run(call).more:
@@ -152,7 +152,7 @@ def flow_delete(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert not page.more
         assert shard.execute("EXISTS", shard.key(f"flow:{submitted.id}")) == 0
 
-    return store.delete(submitted.id), check
+    return flow_calls.delete(submitted.id), check
 
 
 @case
@@ -211,7 +211,7 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
     join = step("join", root)
     submitted = flows.start(root, join)
     steps = [step(f"n{n}") for n in range(600)]
-    calls = [*store.add_tasks(submitted.id, steps, [(join.id, after(each)) for each in steps])]
+    calls = [*flow_calls.add_tasks(submitted.id, steps, [(join.id, after(each)) for each in steps])]
     for call in calls[:before]:
         shard.run(call)
 

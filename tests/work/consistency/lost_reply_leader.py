@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work import cleanup, heartbeat, promote
-from coordq.work.audit import checks
+from coordq.work.tasks.audit import calls
+from coordq.work.tasks.calls import heartbeat, maintenance
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.shard_client import ShardClient
 
@@ -18,11 +18,11 @@ def promote_due(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.make_due(task_id)
 
     def check(done: Any) -> None:
-        assert done == promote.PromoteResult(0, None)
+        assert done == maintenance.PromoteResult(0, None)
         assert (shard.queue().ready, shard.queue().scheduled) == (1, 0)
         assert [each.id for each in shard.claim(10).claims] == [task_id]
 
-    return promote.promote_due(0), check
+    return maintenance.promote_due(0), check
 
 
 @case
@@ -53,7 +53,7 @@ def delete_old_dead_letters(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert shard.execute("ZRANGE", shard.key("dead"), 0, -1) == [young.encode()]
 
-    return cleanup.cleanup(0, cleanup.ScanCursor(), dead_ms=60_000), check
+    return maintenance.cleanup(0, maintenance.ScanCursor(), dead_ms=60_000), check
 
 
 def drifted(shard: ShardClient) -> None:
@@ -78,7 +78,7 @@ def repair_inconsistency(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue()
     shard.execute("DEL", shard.key("queues"))
 
-    return checks.repair_inconsistency(0, [("queue", "default")]), reported_once(shard)
+    return calls.repair_inconsistency(0, [("queue", "default")]), reported_once(shard)
 
 
 @case
@@ -86,7 +86,7 @@ def recount_queue(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It is corrected once."""
     drifted(shard)
 
-    return checks.recount_queue(0, ["default"]), reported_once(shard)
+    return calls.recount_queue(0, ["default"]), reported_once(shard)
 
 
 @case
@@ -97,14 +97,14 @@ def count_queue_page(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(page: Any) -> None:
         assert (page.count, page.after) == (1, "")
 
-    return checks.count_queue_page(0, "default", "line", "2job", "0"), check
+    return calls.count_queue_page(0, "default", "line", "2job", "0"), check
 
 
 @case
 def set_queue_counters(shard: ShardClient) -> tuple[Call[Any], Check]:
     """They are corrected once: the second call finds a changed queue, and does nothing."""
     drifted(shard)
-    token = shard.run(checks.count_queue_page(0, "default", "due", "", "0")).token
+    token = shard.run(calls.count_queue_page(0, "default", "due", "", "0")).token
     sums = {"ready": 1, "scheduled": 0, "running": 0, "bytes": shard.queue().bytes}
 
-    return checks.set_queue_counters(0, "default", token, sums), reported_once(shard)
+    return calls.set_queue_counters(0, "default", token, sums), reported_once(shard)

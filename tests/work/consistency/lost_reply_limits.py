@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work import claim, finish
-from coordq.work import enqueue as ordering
-from coordq.work.finish import TaskOutcome
-from coordq.work.limits import limit, store
+from coordq.work.limits import calls, model
+from coordq.work.tasks.calls import claim, finish
+from coordq.work.tasks.calls import enqueue as ordering
+from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.limit_helpers import enqueue_limited, get_limit, pass_time
-from tests.work.limit_helpers import set_limit as allow
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, pass_time
+from tests.work.limits.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
 
@@ -20,9 +20,9 @@ def set_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     """There is one limit."""
 
     def check(_: Any) -> None:
-        assert [view.slot for view in shard.run(store.get_limits(0))] == ["openai"]
+        assert [view.slot for view in shard.run(calls.get_limits(0))] == ["openai"]
 
-    return store.set_limit(0, limit.make_limit("openai", rate="5/s")), check
+    return calls.set_limit(0, model.make_limit("openai", rate="5/s")), check
 
 
 @case
@@ -31,9 +31,9 @@ def delete_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     allow(shard, "openai", concurrency=1)
 
     def check(_: Any) -> None:
-        assert shard.run(store.get_limits(0)) == []
+        assert shard.run(calls.get_limits(0)) == []
 
-    return store.delete_limit(0, "openai"), check
+    return calls.delete_limit(0, "openai"), check
 
 
 @case
@@ -44,13 +44,13 @@ def pause_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert 0 < left_ms <= 60_000
         assert shard.execute("ZCARD", shard.key("pauses")) == 1
 
-    return store.pause_limit(0, "openai", 60_000), check
+    return calls.pause_limit(0, "openai", 60_000), check
 
 
 @case
 def resume_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The waiting task is in its ready list once."""
-    shard.run(store.pause_limit(0, "openai", None))
+    shard.run(calls.pause_limit(0, "openai", None))
     enqueue_limited(shard, 1, "openai")
     shard.claim(5)
 
@@ -58,7 +58,7 @@ def resume_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert left_ms == 0
         assert shard.execute("LLEN", shard.key("ready:default:2job")) == 1
 
-    return store.pause_limit(0, "openai", 0), check
+    return calls.pause_limit(0, "openai", 0), check
 
 
 @case
@@ -67,14 +67,14 @@ def release_waiting(shard: ShardClient) -> tuple[Call[Any], Check]:
     allow(shard, "openai", concurrency=1)
     enqueue_limited(shard, 5, "openai")
     shard.claim(5)
-    shard.run(store.set_limit(0, limit.make_limit("openai", concurrency=3)))
+    shard.run(calls.set_limit(0, model.make_limit("openai", concurrency=3)))
 
     def check(cursor: Any) -> None:
         assert cursor == "0"
         assert len(shard.claim(5).claims) == 2
         assert get_limit(shard, "openai").waiting == 2
 
-    return store.release_waiting(0, "openai"), check
+    return calls.release_waiting(0, "openai"), check
 
 
 @case
@@ -85,7 +85,7 @@ def get_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(views: Any) -> None:
         assert [view.slot for view in views] == ["openai"]
 
-    return store.get_limits(0), check
+    return calls.get_limits(0), check
 
 
 @case

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work.schedules import store
-from coordq.work.schedules.schedule import make_schedule
+from coordq.work.schedules import calls
+from coordq.work.schedules.model import make_schedule
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.schedule_client import ScheduleClient
+from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
 
 
@@ -20,7 +20,7 @@ def set_schedule(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(version: Any) -> None:
         assert version == ScheduleClient(shard).view().version
 
-    call = store.set_schedule(
+    call = calls.set_schedule(
         0, made, expected_version=0, anchor_ms=1, next_ms=shard.now_ms() + 60_000, paused=False
     )
     return call, check
@@ -34,7 +34,7 @@ def get_schedules(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(seen: Any) -> None:
         assert [view.name for view in seen.schedules] == ["s"]
 
-    return store.list_schedules(0), check
+    return calls.list_schedules(0), check
 
 
 @case
@@ -65,7 +65,7 @@ def run_schedule(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert fired.outcome == "fired"
         assert (shard.queue().enqueued, schedule_client.view().fired) == (1, 1)
 
-    return store.run_schedule(schedule_client.add(), shard=0), check
+    return calls.run_schedule(schedule_client.add(), shard=0), check
 
 
 @case
@@ -74,7 +74,7 @@ def delete_schedule(shard: ShardClient) -> tuple[Call[Any], Check]:
     ScheduleClient(shard).add()
 
     def check(_: Any) -> None:
-        assert shard.run(store.list_schedules(0)).schedules == ()
+        assert shard.run(calls.list_schedules(0)).schedules == ()
         assert not shard.execute("EXISTS", shard.key("schedule:s"))
 
-    return store.delete_schedule(0, "s"), check
+    return calls.delete_schedule(0, "s"), check

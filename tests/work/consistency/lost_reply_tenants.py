@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work import claim, queue, tenants
+from coordq.work.tasks.calls import claim
+from coordq.work.tasks.queues import calls
+from coordq.work.tasks.tenants import calls as tenant_calls
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.shard_client import ShardClient, claim_request, task_requests
 
@@ -26,7 +28,7 @@ def claim_from_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(claimed: Any) -> None:
         assert [each.spec.tenant for each in claimed.claims] == ["a", "a", "b", "a"]
         assert passes(shard) == {"a": before["a"] + 3, "b": before["b"] + 1}
-        assert shard.run(tenants.get_tenant(0, "a")).started == 3
+        assert shard.run(tenant_calls.get_tenant(0, "a")).started == 3
 
     return claim.claim(0, claim_request(4)), check
 
@@ -42,7 +44,7 @@ def set_tenant_weight(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert known is True
         assert passes(shard) == {"a": before["a"], "b": (before["a"] + before["b"]) / 2}
 
-    return tenants.set_tenant_weight(0, "b", 2), check
+    return tenant_calls.set_tenant_weight(0, "b", 2), check
 
 
 @case
@@ -54,20 +56,20 @@ def set_tenant_weight_for_a_queue(shard: ShardClient) -> tuple[Call[Any], Check]
 
     def check(_: Any) -> None:
         assert passes(shard) == {"a": before["a"], "b": (before["a"] + before["b"]) / 2}
-        assert shard.run(tenants.get_tenant(0, "b")).queues == {"default": 2}
+        assert shard.run(tenant_calls.get_tenant(0, "b")).queues == {"default": 2}
 
-    return tenants.set_tenant_weight(0, "b", 2, queue="default"), check
+    return tenant_calls.set_tenant_weight(0, "b", 2, queue="default"), check
 
 
 @case
 def delete_tenant(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Nothing is left; the reply is that of the first call."""
-    shard.run(tenants.set_tenant_weight(0, "a", 3))
+    shard.run(tenant_calls.set_tenant_weight(0, "a", 3))
 
     def check(_: Any) -> None:
-        assert shard.run(tenants.get_tenant(0, "a")) is None
+        assert shard.run(tenant_calls.get_tenant(0, "a")) is None
 
-    return tenants.delete_tenant(0, "a"), check
+    return tenant_calls.delete_tenant(0, "a"), check
 
 
 @case
@@ -76,9 +78,9 @@ def list_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue_requests(task_requests(3, tenant="a"))
 
     def check(page: Any) -> None:
-        assert page.tenants == (tenants.TenantView("a", 1, started=0, backlog=3),)
+        assert page.tenants == (tenant_calls.TenantView("a", 1, started=0, backlog=3),)
 
-    return tenants.list_tenants(0), check
+    return tenant_calls.list_tenants(0), check
 
 
 @case
@@ -94,4 +96,4 @@ def switch_turns_off(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert not seen.fair
         assert passes(shard) == {name: int(ages[name][:9], 32) for name in "ab"}
 
-    return queue.set_queue_options(0, "default", fair=False), check
+    return calls.set_queue_options(0, "default", fair=False), check

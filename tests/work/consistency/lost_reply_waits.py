@@ -5,18 +5,24 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work.approvals_and_signals import SignalResult
-from coordq.work.approvals_and_signals import resolve_approval as answering
-from coordq.work.approvals_and_signals import send_signal as signalling
-from coordq.work.checkpoints import checkpoint as checkpointing
-from coordq.work.checkpoints import get_checkpoints as reading
-from coordq.work.finish import finish
-from coordq.work.flow.status import blockers
-from coordq.work.flow.status.cleanup import cleanup
+from coordq.work.flows.status import causes
+from coordq.work.flows.status.calls import cleanup
+from coordq.work.tasks.calls.approvals_and_signals import SignalResult
+from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
+from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
+from coordq.work.tasks.calls.finish import finish
+from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
+from coordq.work.tasks.calls.task_data import get_checkpoints as reading
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, step
+from tests.work.handlers.waits.wait_helpers import (
+    suspend,
+    suspend_outcome,
+    suspended_task,
+    wait,
+    wait_result,
+)
 from tests.work.shard_client import ShardClient
-from tests.work.wait_helpers import suspend, suspend_outcome, suspended_task, wait, wait_result
 
 
 @case
@@ -116,4 +122,4 @@ def flow_stuck(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert told is False
         assert shard.event_kinds(made.id).count("flow-stuck") == 1
 
-    return blockers.mark_stuck(made.id, moved, blockers.Blocker("sign", "a waits")), check
+    return causes.mark_stuck(made.id, moved, causes.Blocker("sign", "a waits")), check

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from hypothesis.stateful import RuleBasedStateMachine, invariant
 
 from coordq.engine.sync_engine import open_engine
-from coordq.work.claim import Claim
-from coordq.work.enqueue import TaskRequest
-from coordq.work.task import TaskState
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ShardClient
 
 QUEUES = ("a", "b")

@@ -18,7 +18,7 @@ import tests.work.consistency.lost_reply_tenants
 import tests.work.consistency.lost_reply_waits  # noqa: F401 - they register their cases
 from coordq.engine import scripts
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.work import enqueue as ordering
+from coordq.work.tasks.calls import enqueue as ordering
 from tests.lost_reply import (
     ENGINES,
     all_calls,

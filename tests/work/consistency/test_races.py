@@ -12,11 +12,11 @@ import pytest
 
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import Conflict
-from coordq.work.claim import Claim
-from coordq.work.enqueue import enqueue
-from coordq.work.finish import TaskOutcome
-from coordq.work.queries import list_tasks
-from coordq.work.task import TaskState
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.queries import list_tasks
+from coordq.work.tasks.model import TaskState
 from tests.forms import by_form
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests

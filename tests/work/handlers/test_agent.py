@@ -13,12 +13,11 @@ from typing import Any
 
 import pytest
 
-from coordq.client.async_client import connect_async
-from coordq.client.client import Client, connect
+from coordq import Client, connect, connect_async
 from coordq.errors import InvalidArguments, InvalidOption, UnrecognizedData
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.context import Context
+from coordq.work.tasks.backoff import Backoff
 from tests.raising import raises_code
 
 

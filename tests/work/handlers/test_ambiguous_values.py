@@ -12,13 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import coordq
-from coordq.file_reader import as_value, parse
-from coordq.fleet.semantic.routes_file import read_routes
+from coordq.base.file_reader import as_value, parse
+from coordq.fleet.routing.routes_file import read_routes
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.ambiguous_values import HEADER, from_yaml, split_readings, with_other_readings
-from coordq.work.flow.file.parser import parse_file
-from tests.interfaces.conftest import Shell
+from coordq.work.flows.file.parser import parse_file
+from coordq.work.tasks.ambiguous_values import (
+    HEADER,
+    from_yaml,
+    split_readings,
+    with_other_readings,
+)
+from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
 agent = coordq.Agent("typed")

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidOption
-from coordq.work.handlers.backoff import DELAY_MAX_S, FACTOR_MAX, Backoff
-from coordq.work.handlers.control_exceptions import Reject, Retry, Snooze
+from coordq.work.tasks.backoff import DELAY_MAX_S, FACTOR_MAX, Backoff
+from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from tests.raising import raises_code
 
 delays = st.floats(0, DELAY_MAX_S)

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordq.base.ids import new_id
 from coordq.errors import (
     ApprovalRejected,
     CoordqError,
@@ -19,10 +20,7 @@ from coordq.errors import (
     TaskFailed,
     WaitExpired,
 )
-from coordq.ids import new_id
-from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.wait_state import (
     SavedState,
     Waits,
@@ -30,6 +28,8 @@ from coordq.work.handlers.wait_state import (
     read_saved_state,
     task_error,
 )
+from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.result_refs import ParentOutcome
 from tests.claims import claim_of
 from tests.raising import raises_code
 

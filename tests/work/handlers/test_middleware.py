@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from coordq.client.client import connect
+from coordq import connect
 from coordq.errors import InvalidInput
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.control_exceptions import ControlException, Reject, Retry, Snooze
 from coordq.work.handlers.middleware import Hooks, Middleware, OutgoingTask
+from coordq.work.tasks.control_exceptions import ControlException, Reject, Retry, Snooze
 from tests.claims import claim_of, error_of, executed, outcome_of
 from tests.raising import raises_code
 

@@ -18,11 +18,11 @@ from hypothesis import strategies as st
 from pydantic import AfterValidator, AliasPath, BaseModel, Field, SecretStr, create_model
 from typing_extensions import TypedDict
 
-from coordq.bus import body
 from coordq.errors import InvalidArguments, InvalidInput, is_error
+from coordq.fleet.bus import model as bu_model
 from coordq.work.handlers.signature import Signature
 from coordq.work.handlers.wait_state import dump_checkpoint
-from coordq.work.payload import dump_args
+from coordq.work.tasks.payload import dump_args
 from tests.raising import raises_code
 
 Color = Enum("Color", {"RED": "red", "BLUE": 2})
@@ -262,7 +262,7 @@ def test_without_a_hint_only_json_is_accepted(value: Any) -> None:
     with pytest.raises(InvalidInput):
         dump_checkpoint("task", {"at": value})
     with raises_code("invalid-message"):
-        body.dump({"at": value})
+        bu_model.dump({"at": value})
 
 
 def test_a_result_that_no_reader_could_parse_is_refused() -> None:

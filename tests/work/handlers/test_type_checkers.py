@@ -88,8 +88,8 @@ def test_the_type_checker_sees_the_real_signature(project: Path) -> None:
         project,
         textwrap.dedent(
             """
-            from coordq.client.client import Client
-            from coordq.client.async_client import AsyncClient
+            from coordq import Client
+            from coordq import AsyncClient
             from coordq.work.handlers.agent import Agent
             from coordq.work.handlers.context import Context
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.work import claim, explain_task
-from coordq.work.finish import TaskOutcome
+from coordq.work.explain import sentences
+from coordq.work.tasks.calls import claim
+from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.consistency.test_races import Report, at_once
-from tests.work.limit_helpers import enqueue_limited, get_limit, ids_of, set_limit
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, set_limit
 from tests.work.shard_client import ShardClient, claim_request, task_requests
 
 
@@ -105,12 +106,12 @@ def test_explain_names_the_remaining_time(shard: ShardClient) -> None:
     """For a task that no worker starts."""
     gone = crash(shard)
 
-    said = explain_task.explain_task(shard.details(gone), [])
+    said = sentences.explain_task(shard.details(gone), [])
 
     assert "keeps the limit slots of its last run, whose worker was lost, for another" in said
     shard.make_due(f"h{gone}")
     shard.claim()
-    assert "keeps the limit slots" not in explain_task.explain_task(shard.details(gone), [])
+    assert "keeps the limit slots" not in sentences.explain_task(shard.details(gone), [])
 
 
 def end_its_minute(shard: ShardClient, task_id: str) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from coordq.work.finish import TaskOutcome
-from coordq.work.limits import store
+from coordq.work.limits import calls
+from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.servers import Server
-from tests.work.limit_helpers import enqueue_limited, get_limit, set_limit
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, set_limit
 from tests.work.shard_client import ShardClient, claim_request
 from tests.work.tasks.test_full_redis import fill, server, shard, shared  # noqa: F401 - fixtures
 
@@ -34,8 +34,8 @@ def test_limits_can_be_set_and_paused(server: Server, shard: ShardClient) -> Non
     fill(server)
 
     set_limit(shard, "api", concurrency=1)
-    assert shard.run(store.pause_limit(0, "api", None)) is None
+    assert shard.run(calls.pause_limit(0, "api", None)) is None
     assert shard.claim(5).claims == ()
-    assert shard.run(store.pause_limit(0, "api", 0)) == 0
+    assert shard.run(calls.pause_limit(0, "api", 0)) == 0
     assert len(shard.claim(5).claims) == 1
-    assert shard.run(store.delete_limit(0, "api"))
+    assert shard.run(calls.delete_limit(0, "api"))

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidInput
-from coordq.work.handlers.control_exceptions import RateLimited
-from coordq.work.limits.limit import Limit, check_units, encode_limit_name, make_limit, read_limit
+from coordq.work.limits.model import Limit, check_units, encode_limit_name, make_limit, read_limit
+from coordq.work.tasks.control_exceptions import RateLimited
 from tests.raising import raises_code
 from tests.work.shard_client import task_request
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import Conflict
-from coordq.work.finish import TaskOutcome
-from coordq.work.limits import store
-from tests.work.limit_helpers import enqueue_limited, get_limit, ids_of, pass_time, set_limit
+from coordq.work.limits import calls
+from coordq.work.tasks.calls.finish import TaskOutcome
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, pass_time, set_limit
 from tests.work.shard_client import ShardClient, claim_request
 
 LONG, LONG_MS = "52weeks", 52 * 7 * 86_400_000
@@ -280,8 +280,8 @@ def test_a_raised_or_deleted_limit_releases_its_tasks(shard: ShardClient) -> Non
     set_limit(shard, "openai", rate="1000000/s")
     pass_time(shard, 1)
     raised = shard.claim(1)
-    shard.run(store.delete_limit(0, "openai"))
-    shard.run(store.release_waiting(0, "openai"))
+    shard.run(calls.delete_limit(0, "openai"))
+    shard.run(calls.release_waiting(0, "openai"))
 
     assert ids_of(raised.claims) == ids[1:2]
     assert ids_of(shard.claim(10).claims) == ids[2:]
@@ -308,11 +308,11 @@ def test_a_429_pauses_the_limit_for_all_workers(shard: ShardClient) -> None:
 def test_a_pause_applies_to_all_keys_of_a_limit(shard: ShardClient) -> None:
     """Until somebody ends it; running tasks continue."""
     ids = [shard.enqueue(limits=(f"openai:{key}",)) for key in "ab"]
-    shard.run(store.pause_limit(0, "openai", None))
+    shard.run(calls.pause_limit(0, "openai", None))
 
     paused = shard.claim(10)
-    shard.run(store.pause_limit(0, "openai", 0))
-    shard.run(store.release_waiting(0, "openai"))
+    shard.run(calls.pause_limit(0, "openai", 0))
+    shard.run(calls.release_waiting(0, "openai"))
 
     assert paused.claims == ()
     assert set(ids_of(shard.claim(10).claims)) == set(ids)
@@ -320,9 +320,9 @@ def test_a_pause_applies_to_all_keys_of_a_limit(shard: ShardClient) -> None:
 
 def test_the_longer_of_two_pauses_counts(shard: ShardClient) -> None:
     """A second 429 with a shorter delay does not end the first."""
-    shard.run(store.pause_limit(0, "openai", 60_000))
+    shard.run(calls.pause_limit(0, "openai", 60_000))
 
-    assert shard.run(store.pause_limit(0, "openai", 1_000)) > 50_000
+    assert shard.run(calls.pause_limit(0, "openai", 1_000)) > 50_000
 
 
 # -- budgets -----------------------------------------------------------------------------------

@@ -17,15 +17,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from coordq.engine.sync_engine import open_engine
-from coordq.work.claim import Claim
-from coordq.work.finish import TaskOutcome
-from coordq.work.limits import store
-from coordq.work.task import TaskState
+from coordq.work.limits import calls
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.model import TaskState
 from tests.forms import by_form
-from tests.work.audit.planted_errors import run_audit
-from tests.work.limit_helpers import get_limit, pass_time
-from tests.work.limit_helpers import set_limit as allow
+from tests.work.limits.limit_helpers import get_limit, pass_time
+from tests.work.limits.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.audit.planted_errors import run_audit
 
 pytestmark = pytest.mark.integration
 
@@ -77,15 +77,15 @@ class LimitsMachine(RuleBasedStateMachine):
     @rule(name=st.sampled_from(NAMES))
     def take_limit_away(self, name: str) -> None:
         """Delete a limit; its tasks continue."""
-        self.shard.run(store.delete_limit(0, name))
-        self.shard.run(store.release_waiting(0, name))
+        self.shard.run(calls.delete_limit(0, name))
+        self.shard.run(calls.release_waiting(0, name))
         self.most.pop(name, None)
 
     @rule(name=st.sampled_from(NAMES), on=st.booleans())
     def pause(self, name: str, *, on: bool) -> None:
         """Pause or resume a limit."""
-        self.shard.run(store.pause_limit(0, name, HOUR_MS if on else 0))
-        self.shard.run(store.release_waiting(0, name))
+        self.shard.run(calls.pause_limit(0, name, HOUR_MS if on else 0))
+        self.shard.run(calls.release_waiting(0, name))
 
     @rule(
         limits=st.sets(st.sampled_from(("a", "b:k", "b:other")), max_size=3),
@@ -159,7 +159,7 @@ class LimitsMachine(RuleBasedStateMachine):
     @invariant()
     def nobody_waits_for_nothing(self) -> None:
         """A running task holds what the waiting ones need, or time will release them."""
-        for view in self.shard.run(store.get_limits(0)):
+        for view in self.shard.run(calls.get_limits(0)):
             if view.waiting and view.next_start_ms is not None:
                 due = self.shard.execute("ZSCORE", self.shard.key("due"), f"l{view.slot}")
                 assert due is not None, view

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from coordq.work.claim import Claim
-from coordq.work.events import Event
-from coordq.work.finish import TaskOutcome
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.events.model import Event
 from tests.work.consistency.test_races import Report, at_once
-from tests.work.limit_helpers import get_limit, set_limit
+from tests.work.limits.limit_helpers import get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_requests
 
 pytestmark = pytest.mark.integration

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from coordq.work.limits import limit, store
-from coordq.work.queries import list_tasks
-from coordq.work.task import TaskState
-from tests.work.limit_helpers import get_limit, ids_of, set_limit
+from coordq.work.limits import calls, model
+from coordq.work.tasks.calls.queries import list_tasks
+from coordq.work.tasks.model import TaskState
+from tests.work.limits.limit_helpers import get_limit, ids_of, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 # -- conflicts ---------------------------------------------------------------------------------
@@ -137,9 +137,9 @@ def test_a_paused_queue_starts_nothing_though_its_limit_has_room(shard: ShardCli
     """Both have to allow it."""
     task_id = task_behind_another(shard)
     shard.set_queue_options(paused=True)
-    running = shard.run(store.get_limits(0))[0]
-    shard.run(store.set_limit(0, limit.make_limit("openai", concurrency=5)))
-    shard.run(store.release_waiting(0, "openai"))
+    running = shard.run(calls.get_limits(0))[0]
+    shard.run(calls.set_limit(0, model.make_limit("openai", concurrency=5)))
+    shard.run(calls.release_waiting(0, "openai"))
 
     assert running.running == 1
     assert shard.claim(10).claims == ()

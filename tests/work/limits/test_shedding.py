@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coordq.work.enqueue import EnqueueResult
-from tests.work.limit_helpers import enqueue_limited, get_limit, set_limit
+from coordq.work.tasks.calls.enqueue import EnqueueResult
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 

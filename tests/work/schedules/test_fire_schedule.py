@@ -1,4 +1,4 @@
-"""work/fire_schedule enqueues each occurrence once, whoever calls it and however often."""
+"""schedules/fire enqueues each occurrence once, whoever calls it and however often."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import QueueFull, ReadOnly, StaleEpoch
-from coordq.fleet.election import publish_epoch
-from coordq.work.schedules import store
-from coordq.work.task import TaskState
-from tests.work.schedule_client import ScheduleClient
+from coordq.fleet.supervisor.calls import publish_epoch
+from coordq.work.schedules import calls as schedule_calls
+from coordq.work.tasks.model import TaskState
+from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
 
 
@@ -107,7 +107,7 @@ def test_a_schedule_that_was_paused_is_not_run(
     schedule_client.add()
     due = schedule_client.make_due()
     call = schedule_client.fire_call(due)
-    shard.run(store.delete_schedule(0, "s"))
+    shard.run(schedule_calls.delete_schedule(0, "s"))
     assert shard.run(call).outcome == "changed"
     schedule_client.add()
     shard.execute("ZADD", shard.key("schedules"), due.next_ms or 0, "s")
@@ -277,7 +277,7 @@ def test_a_task_outlives_its_schedule(schedule_client: ScheduleClient, shard: Sh
     """Deleting the schedule does not affect it, and its end does not restore the schedule."""
     schedule_client.add()
     schedule_client.fire()
-    shard.run(store.delete_schedule(0, "s"))
+    shard.run(schedule_calls.delete_schedule(0, "s"))
 
     assert shard.finish_one(shard.claim_only()) == "ok"
     assert [name for name in shard.keys_of_shard() if "schedule" in name] == []
@@ -317,8 +317,8 @@ def test_a_run_by_hand_ignores_pauses_and_earlier_runs(
 ) -> None:
     """Somebody asked for it; the occurrences stay as they are."""
     view = schedule_client.add(paused=True)
-    first = shard.run(store.run_schedule(view, shard=0))
-    second = shard.run(store.run_schedule(view, shard=0))
+    first = shard.run(schedule_calls.run_schedule(view, shard=0))
+    second = shard.run(schedule_calls.run_schedule(view, shard=0))
 
     assert (first.outcome, second.outcome) == ("fired", "fired")
     after = schedule_client.view()
@@ -337,6 +337,6 @@ def test_a_run_by_hand_raises_when_the_queue_is_full(
     view = schedule_client.view()
 
     with pytest.raises(QueueFull):
-        shard.run(store.run_schedule(view, shard=0))
+        shard.run(schedule_calls.run_schedule(view, shard=0))
 
     assert schedule_client.view() == view

@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from coordq.work.schedules import occurrences
+from coordq.work.schedules.model import Schedule, make_schedule
 from coordq.work.schedules.occurrences import MISSED_MAX, MissedOccurrences, check_cron
-from coordq.work.schedules.schedule import Schedule, make_schedule
 from tests.raising import raises_code
 
 HOUR_MS = 3_600_000

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from coordq import Agent
+from coordq.base.ids import shard_of
 from coordq.errors import InvalidInput
-from coordq.ids import shard_of
-from coordq.work.handlers.backoff import Backoff
-from coordq.work.schedules.schedule import Schedule, make_schedule, read_schedule
-from coordq.work.spec import read_spec
+from coordq.work.schedules.model import Schedule, make_schedule, read_schedule
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.spec import read_spec
 
 BAD = [
     ({}, "invalid-schedule", "either every= or cron="),

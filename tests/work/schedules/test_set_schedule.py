@@ -1,15 +1,15 @@
-"""Calls that set and read schedules: work/set_schedule and work/get_schedules."""
+"""Calls that set and read schedules: schedules/set and schedules/get."""
 
 from __future__ import annotations
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import Conflict
-from coordq.ids import new_id
-from coordq.work.schedules import store
-from coordq.work.schedules.schedule import make_schedule
+from coordq.work.schedules import calls
+from coordq.work.schedules.model import make_schedule
 from tests.raising import raises_code
-from tests.work.schedule_client import HOUR_MS, ScheduleClient
+from tests.work.schedules.schedule_client import HOUR_MS, ScheduleClient
 from tests.work.shard_client import ShardClient
 
 # -- adding schedules ------------------------------------------------------------------------------
@@ -71,7 +71,7 @@ def test_a_schedule_without_any_occurrence_is_refused(
     with raises_code("invalid-schedule", match="never run"):
         schedule_client.add(end=1000.0)
 
-    assert shard.run(store.list_schedules(0)).schedules == ()
+    assert shard.run(calls.list_schedules(0)).schedules == ()
 
 
 def test_of_two_concurrent_changes_one_is_refused(
@@ -82,10 +82,10 @@ def test_of_two_concurrent_changes_one_is_refused(
     other = make_schedule("s", "job", every=90)
 
     first = shard.run(
-        store.set_schedule(0, made, expected_version=0, anchor_ms=0, next_ms=1, paused=False)
+        calls.set_schedule(0, made, expected_version=0, anchor_ms=0, next_ms=1, paused=False)
     )
     second = shard.run(
-        store.set_schedule(0, other, expected_version=0, anchor_ms=0, next_ms=1, paused=False)
+        calls.set_schedule(0, other, expected_version=0, anchor_ms=0, next_ms=1, paused=False)
     )
 
     assert first is not None
@@ -106,8 +106,8 @@ def test_due_schedules_are_read_page_by_page(
             schedule_client.make_due(f"s{number}", ago_ms=1000)
 
     first, second = (
-        shard.run(store.get_due_schedules(0)),
-        shard.run(store.get_due_schedules(0, offset=100)),
+        shard.run(calls.get_due_schedules(0)),
+        shard.run(calls.get_due_schedules(0, offset=100)),
     )
 
     assert (len(first.schedules), len(second.schedules)) == (100, 4)
@@ -130,7 +130,7 @@ def test_an_unreadable_schedule_does_not_affect_others(
     if spoil[0] != "DEL":
         shard.execute(spoil[0], key, *spoil[1:])
 
-    found = {view.name: view for view in shard.run(store.list_schedules(0)).schedules}
+    found = {view.name: view for view in shard.run(calls.list_schedules(0)).schedules}
 
     assert {name: view.state for name, view in found.items()} == {
         "fine": "active",

@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
-from coordq.client.async_client import connect_async
-from coordq.client.client import Client
+from coordq import Client, connect_async
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import QueueFull
-from coordq.work.enqueue import EnqueueResult
+from coordq.work.tasks.calls.enqueue import EnqueueResult
 from tests.waiting import wait_until, wait_until_async
 from tests.work.shard_client import ShardClient, task_request
 
@@ -196,8 +195,8 @@ def test_removing_the_limit_wakes_producers(shard: ShardClient) -> None:
 @pytest.fixture
 def long_block(monkeypatch: pytest.MonkeyPatch) -> None:
     """Blocked producers sleep for more than a minute, so a lost wake-up is noticed."""
-    for module in ("tasks", "_sync.tasks"):
-        monkeypatch.setattr(f"coordq.client.operations.{module}.BLOCK_S", 90.0)
+    for module in ("operations", "_sync.operations"):
+        monkeypatch.setattr(f"coordq.work.tasks.{module}.BLOCK_S", 90.0)
 
 
 def drain(shard: ShardClient) -> None:

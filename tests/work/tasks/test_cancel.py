@@ -1,4 +1,4 @@
-"""work/cancel_task: a task does not run, or stops."""
+"""tasks/cancel_task: a task does not run, or stops."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.ids import new_id
-from coordq.work.task import TaskState
+from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ShardClient
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.ids import new_id
-from coordq.work.checkpoints import checkpoint, get_checkpoints
-from coordq.work.cleanup import ScanCursor, cleanup
+from coordq.base.ids import new_id
+from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+from coordq.work.tasks.calls.task_data import checkpoint, get_checkpoints
 from tests.work.shard_client import ShardClient
 
 STATE = b'{"page":3}'

@@ -1,4 +1,4 @@
-"""work/claim returns the most urgent ready tasks, with a lease and an increasing fence."""
+"""tasks/claim returns the most urgent ready tasks, with a lease and an increasing fence."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import pytest
 
 from coordq.engine.call import Call
 from coordq.errors import UnrecognizedData
-from coordq.work import claim
-from coordq.work.payload import dump_args
+from coordq.work.tasks.calls import claim
+from coordq.work.tasks.payload import dump_args
 from tests.raising import raises_code
 from tests.work.shard_client import CLAIMANT, ShardClient, claim_request, task_request
 
@@ -310,7 +310,7 @@ def test_large_arguments_survive_a_retry(shard: ShardClient) -> None:
 def test_a_call_with_too_few_arguments_is_refused(shard: ShardClient) -> None:
     """The message names the missing ones, from the header of the script."""
     shard.execute("SCRIPT", "FLUSH")
-    call: Call[Any] = Call("work/claim", 0, ("w", "n"), lambda reply: reply)
+    call: Call[Any] = Call("tasks/claim", 0, ("w", "n"), lambda reply: reply)
 
     with raises_code("script-error", match=r"ARGV\[3\] want"):
         shard.run(call)

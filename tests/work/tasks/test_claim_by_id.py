@@ -1,11 +1,11 @@
-"""work/claim_one claims a task by its id, if it has not changed."""
+"""tasks/claim_one claims a task by its id, if it has not changed."""
 
 from __future__ import annotations
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
-from coordq.ids import new_id
 from tests.work.shard_client import ShardClient
 
 

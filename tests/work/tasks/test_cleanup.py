@@ -1,12 +1,12 @@
-"""work/cleanup deletes what is too old, page by page, and nothing else."""
+"""tasks/cleanup deletes what is too old, page by page, and nothing else."""
 
 from __future__ import annotations
 
 import pytest
 
 from coordq.errors import StaleEpoch
-from coordq.fleet.election import publish_epoch
-from coordq.work.cleanup import ScanCursor, TaskCleanupPage, cleanup
+from coordq.fleet.supervisor.calls import publish_epoch
+from coordq.work.tasks.calls.maintenance import ScanCursor, TaskCleanupPage, cleanup
 from tests.work.shard_client import ShardClient, task_requests
 
 DAY_MS = 86_400_000

@@ -1,4 +1,4 @@
-"""work/enqueue makes each task once, even if calls are repeated."""
+"""tasks/enqueue makes each task once, even if calls are repeated."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.errors import QueueFull, UnrecognizedData
-from coordq.ids import new_id
-from coordq.work.enqueue import EnqueueResult
-from coordq.work.options import unique_digest
-from coordq.work.payload import dump_args
+from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.options import unique_digest
+from coordq.work.tasks.payload import dump_args
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -153,7 +153,7 @@ def test_a_refused_batch_changes_nothing(shard: ShardClient) -> None:
 
 def test_an_unknown_reply_is_an_error(shard: ShardClient) -> None:
     """An older client must not misread a newer script."""
-    call: Call[list[int]] = Call("work/enqueue", 0, ("wait",), list)
+    call: Call[list[int]] = Call("tasks/enqueue", 0, ("wait",), list)
 
     assert shard.run(call) == [b"ok"]
 

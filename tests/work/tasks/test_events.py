@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.work.events import EVENTS, add_event, read_entry
+from coordq.work.tasks.events.model import EVENTS, add_event, read_entry
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
 

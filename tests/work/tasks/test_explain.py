@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from coordq.durations import format_duration
-from coordq.work.explain_task import explain_task
+from coordq.base.durations import format_duration
+from coordq.work.explain.sentences import explain_task
 from tests.work.shard_client import ShardClient, error_body
 
 AGENT = {"name": "a", "role": "reader", "capabilities": ["http"], "tasks": ["job"]}

@@ -1,10 +1,10 @@
-"""work/finish commits one outcome per fence, and returns the next tasks."""
+"""tasks/finish commits one outcome per fence, and returns the next tasks."""
 
 from __future__ import annotations
 
 import pytest
 
-from coordq.work.finish import LETTERS, TaskOutcome
+from coordq.work.tasks.calls.finish import LETTERS, TaskOutcome
 from tests.work.shard_client import ERROR, ShardClient, claim_request, error_body
 
 

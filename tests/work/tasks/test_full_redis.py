@@ -8,21 +8,26 @@ from typing import Any
 
 import pytest
 
-import tests.work.audit.planted_limit_errors
-import tests.work.audit.planted_wait_errors  # noqa: F401 - they register their errors
+import tests.work.tasks.audit.planted_limit_errors
+import tests.work.tasks.audit.planted_wait_errors  # noqa: F401 - they register their errors
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import CoordqError, RedisFull
-from coordq.work.checkpoints import checkpoint
-from coordq.work.flow.status import blockers
-from coordq.work.flow.status.cleanup import cleanup
-from coordq.work.heartbeat import HeartbeatRequest, brief_heartbeat
-from coordq.work.queries import notify_on_completion
-from coordq.work.queue import set_queue_options
+from coordq.work.flows.status import causes
+from coordq.work.flows.status.calls import cleanup
+from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, brief_heartbeat
+from coordq.work.tasks.calls.queries import notify_on_completion
+from coordq.work.tasks.calls.task_data import checkpoint
+from coordq.work.tasks.queues.calls import set_queue_options
 from tests.servers import Server
-from tests.work.audit.planted_errors import PLANTED_ERRORS, fill_shard, found_errors, run_audit
-from tests.work.flow_client import FlowClient, step
+from tests.work.flows.flow_client import FlowClient, step
+from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page, suspend, wait
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
-from tests.work.wait_helpers import resolve, send_signal_page, suspend, wait
+from tests.work.tasks.audit.planted_errors import (
+    PLANTED_ERRORS,
+    fill_shard,
+    found_errors,
+    run_audit,
+)
 
 ROOM = 3_000_000
 
@@ -149,7 +154,7 @@ def test_ended_flows_are_deleted(server: Server, shard: ShardClient) -> None:
     fill(server)
 
     assert shard.run(cleanup(0)).flows == 1
-    assert shard.run(blockers.mark_stuck(held_up.id, moved, blockers.Blocker("sign", "words")))
+    assert shard.run(causes.mark_stuck(held_up.id, moved, causes.Blocker("sign", "words")))
 
 
 def test_claims_continue(server: Server, shard: ShardClient) -> None:

@@ -1,13 +1,13 @@
-"""work/notify_on_completion notifies clients when a task ends."""
+"""tasks/notify_on_completion notifies clients when a task ends."""
 
 from __future__ import annotations
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import TaskNotFound
-from coordq.ids import new_id
-from coordq.work.queries import notify_on_completion, read_completion
-from coordq.work.task import Task
+from coordq.work.tasks.calls.queries import notify_on_completion, read_completion
+from coordq.work.tasks.model import Task
 from tests.work.shard_client import ShardClient
 
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidOption
-from coordq.work.claim import Claim
-from coordq.work.enqueue import EnqueueResult
-from tests.work.limit_helpers import get_limit
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import EnqueueResult
+from tests.work.limits.limit_helpers import get_limit
 from tests.work.shard_client import ShardClient, task_request
 
 LARGE = {"text": "x" * 5_000}
@@ -200,7 +200,7 @@ def test_modes_without_a_needed_option_are_refused(options: dict[str, Any]) -> N
 
 def test_explain_names_the_run_with_the_same_key(shard: ShardClient) -> None:
     """Nobody has set this limit, so it is not mentioned."""
-    from coordq.work.explain_task import explain_task
+    from coordq.work.explain.sentences import explain_task
 
     enqueue_again(shard, "keep-last", {"n": 1})
     shard.claim_only()

@@ -11,8 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput
-from coordq.interfaces.views.tasks import progress_line
-from coordq.progress import BLOCKERS_MAX, MESSAGE_MAX, Progress, make_progress, read_progress
+from coordq.interfaces.cli.views.tasks import progress_line
+from coordq.work.tasks.progress import (
+    BLOCKERS_MAX,
+    MESSAGE_MAX,
+    Progress,
+    make_progress,
+    read_progress,
+)
 
 NUMBERS = st.integers(-(2**40), 2**40) | st.floats(allow_nan=False, allow_infinity=False)
 

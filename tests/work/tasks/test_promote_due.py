@@ -1,12 +1,12 @@
-"""work/promote_due makes tasks ready when they are due, without a claim."""
+"""tasks/promote_due makes tasks ready when they are due, without a claim."""
 
 from __future__ import annotations
 
 import pytest
 
 from coordq.errors import StaleEpoch
-from coordq.fleet.election import publish_epoch
-from coordq.work.promote import PromoteResult, promote_due
+from coordq.fleet.supervisor.calls import publish_epoch
+from coordq.work.tasks.calls.maintenance import PromoteResult, promote_due
 from tests.work.shard_client import ShardClient
 
 

@@ -1,4 +1,4 @@
-"""work/purge_queue cancels the waiting tasks of a queue; running ones continue."""
+"""tasks/purge_queue cancels the waiting tasks of a queue; running ones continue."""
 
 from __future__ import annotations
 

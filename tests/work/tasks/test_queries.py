@@ -1,4 +1,4 @@
-"""work/get_task, work/list_tasks and work/get_namespace_stats read without changing anything."""
+"""tasks/get_task, tasks/list_tasks and tasks/get_namespace_stats read without changing anything."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.ids import new_id
-from coordq.work.enqueue import TaskRequest
-from coordq.work.flow.plan import Edge
-from coordq.work.flow.store import add_dependent_task
-from coordq.work.queries import get_task, list_tasks
-from coordq.work.queue import merge_stats
-from coordq.work.task import TaskState
-from coordq.work.task_output import append_output
-from tests.work.flow_client import FlowClient, step
+from coordq.work.flows.calls import add_dependent_task
+from coordq.work.flows.model import Edge
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.calls.queries import get_task, list_tasks
+from coordq.work.tasks.calls.task_data import append_output
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.queues.calls import merge_stats
+from tests.work.flows.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
 

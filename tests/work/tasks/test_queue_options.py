@@ -1,4 +1,4 @@
-"""work/set_queue_options changes single settings of a queue, with immediate effect."""
+"""tasks/set_queue_options changes single settings of a queue, with immediate effect."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""work/requeue_tasks and work/delete_tasks: ended tasks run again, or are deleted."""
+"""tasks/requeue_tasks and tasks/delete_tasks: ended tasks run again, or are deleted."""
 
 from __future__ import annotations
 
 import pytest
 
-from coordq.ids import new_id
-from coordq.work.dead_letters import requeue_tasks
-from coordq.work.task import TaskState
+from coordq.base.ids import new_id
+from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ShardClient
 
 
@@ -123,7 +123,7 @@ def test_five_hundred_tasks_are_one_call(shard: ShardClient) -> None:
 
 def test_a_deleted_task_leaves_nothing(shard: ShardClient) -> None:
     """Neither record, arguments, log nor progress."""
-    from coordq.work.task_output import append_output
+    from coordq.work.tasks.calls.task_data import append_output
 
     task_id = shard.enqueue("job", {"text": "x" * 3000})
     claim = shard.claim_only()

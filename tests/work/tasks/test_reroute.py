@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordq.work.claim import Claim, ClaimRequest, claim
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim
 from tests.work.shard_client import ShardClient, claim_request
 
 BODY = b'{"reason":"invalid-arguments","rerouted_to":"bb"}'

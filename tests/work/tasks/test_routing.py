@@ -11,7 +11,7 @@ import pytest
 
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.work.claim import Claim, can_serve, routes_key
+from coordq.work.tasks.calls.claim import Claim, can_serve, routes_key
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request, task_requests
 

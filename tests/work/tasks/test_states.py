@@ -8,11 +8,11 @@ from collections.abc import Callable
 import pytest
 
 from coordq.errors import Conflict, CoordqError
-from coordq.work import approvals_and_signals
-from coordq.work.claim import Claim, read_claim
-from coordq.work.dead_letters import requeue_tasks
-from coordq.work.task import BY_LETTER, NEXT, TERMINAL, TaskState
-from tests.work.flow_client import FlowClient, after, step
+from coordq.work.tasks.calls import approvals_and_signals
+from coordq.work.tasks.calls.claim import Claim, read_claim
+from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.model import BY_LETTER, NEXT, TERMINAL, TaskState
+from tests.work.flows.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient, task_request
 
 TRANSITIONS = [

@@ -1,8 +1,8 @@
-"""work/append_output stores progress and log lines of running tasks, with limits."""
+"""tasks/append_output stores progress and log lines of running tasks, with limits."""
 
 from __future__ import annotations
 
-from coordq.work.task_output import LINE_MAX, append_output, clip
+from coordq.work.tasks.calls.task_data import LINE_MAX, append_output, clip
 from tests.work.shard_client import ShardClient
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import DuplicateTask
-from coordq.work.enqueue import EnqueueResult, check_duplicate
-from coordq.work.options import unique_digest
+from coordq.work.tasks.calls.enqueue import EnqueueResult, check_duplicate
+from coordq.work.tasks.options import unique_digest
 from tests.work.shard_client import ShardClient, task_request
 
 

@@ -1,1 +1,1 @@
-"""Commands for coordination between agents: consensus, gossip and verdicts."""
+"""Commands for consensus, gossip, verdicts, memory and plans."""

@@ -11,7 +11,7 @@ import click
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.views.table import print_text
+from coordq.interfaces.cli.views.table import print_text
 
 acl_command = CLIGroup("acl", help="Print ACL rules for restricted Redis users.")
 
@@ -28,8 +28,8 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
     command on every other server, and keep it with ACL SAVE or CONFIG REWRITE. Needs Redis 7 or
     Valkey.
     """
+    from coordq.coordination.verdicts.judges.acl import judge_acl
     from coordq.engine.schema import read_info
-    from coordq.engine.verdicts.judge_acl import judge_acl
 
     client, password = cli.client, secrets.token_hex(24)
     version = read_info(client.engine.execute(0, "INFO")).get("redis_version", "0")

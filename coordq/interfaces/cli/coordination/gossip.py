@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordq import clock, settings
+from coordq.base import clock, settings
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.views.table import Cell, Column, Row, print_json_line, print_text
+from coordq.interfaces.cli.views.table import Cell, Column, Row, print_json_line, print_text
 
 if TYPE_CHECKING:
-    from coordq.engine.gossip.values import GossipMember
-    from coordq.fleet.gossip.local_member import LocalMember
+    from coordq.coordination.gossip.local_member import LocalMember
+    from coordq.coordination.gossip.model import GossipMember
 
 _COLUMNS: Final = (
     Column("Member"),
@@ -43,7 +43,7 @@ def gossip_command(_cli: GlobalOptions) -> None:
 @gossip_command.command("key")
 def gossip_key(cli: GlobalOptions) -> None:
     """Print a new secret key, to be shared by all members."""
-    from coordq.fleet.gossip.keyring import new_key
+    from coordq.coordination.gossip.keyring import new_key
 
     key = new_key()
     cli.print({"key": key}, key)
@@ -68,7 +68,7 @@ def gossip_members(
 @_seeds_option
 def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> None:
     """Print changes of members, and broadcasts, as they are heard."""
-    from coordq.engine.gossip.values import GossipEvent
+    from coordq.coordination.gossip.model import GossipEvent
 
     subscription = _join(cli, seeds).node.subscribe(wait_s=0.2)
     deadline = clock.monotonic() + (math.inf if timeout is None else timeout)
@@ -92,7 +92,7 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
     it. Copy the file to machines that do not share it. An interrupted rotation is safe, and this
     command continues it.
     """
-    from coordq.fleet.gossip.key_rotation import rotate_key
+    from coordq.coordination.gossip.key_rotation import rotate_key
 
     def print_step(text: str) -> None:
         if not cli.json:
@@ -106,10 +106,10 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
 
 def _join(cli: GlobalOptions, given: str) -> LocalMember:
     """Joins until the command ends. With seeds it does not connect to Redis."""
-    from coordq.client.gossip_seeds import read_seeds
-    from coordq.engine.gossip.addresses import parse_seeds
+    from coordq.base.addresses import parse_seeds
+    from coordq.coordination.gossip.local_member import LocalMember
+    from coordq.coordination.gossip.seed_reader import read_seeds
     from coordq.engine.redis_url import parse
-    from coordq.fleet.gossip.local_member import LocalMember
 
     redis = parse(cli.url, namespace=cli.namespace)
     seeds = parse_seeds(given or settings.get("GOSSIP", ""))

@@ -8,10 +8,10 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq import settings
-from coordq.client.consensus.configured_url import configured_url
+from coordq.base import settings
+from coordq.coordination.consensus.store_url import configured_url
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
-from coordq.interfaces.cli.coordination.consensus_option import consensus_option, consensus_url
+from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.coordination.verdicts import (
     evidence_command,
     records_command,
@@ -19,12 +19,12 @@ from coordq.interfaces.cli.coordination.verdicts import (
 )
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import log_options
-from coordq.interfaces.views.table import Column, Row, print_table, print_text
+from coordq.interfaces.cli.views.table import Column, Row, print_table, print_text
 
 if TYPE_CHECKING:
-    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
-    from coordq.consensus.byzantine.certificate import Certificate
-    from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
+    from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
+    from coordq.coordination.verdicts.protocol.certificate import Certificate
+    from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -68,8 +68,8 @@ for _command in (verdict_command, records_command, evidence_command):
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
-    from coordq.client.async_api.coordination._sync.consensus import ConsensusAPI
-    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
+    from coordq.coordination.consensus._sync.api import ConsensusAPI
+    from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
     from coordq.engine.redis_url import parse
 
     redis = parse(cli.url, namespace=cli.namespace)
@@ -109,8 +109,8 @@ def judges_dev(cli: GlobalOptions, **options: Any) -> None:
     It writes their list to COORDQ_JUDGES_FILE, and their keys beside it. They have one owner,
     so they give no protection.
     """
+    from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
     from coordq.engine.redis_url import parse
-    from coordq.runtime.verdicts.start import set_up_dev_judges
 
     if (file := settings.get("JUDGES_FILE")) is None:
         raise click.UsageError(
@@ -123,9 +123,9 @@ def judges_dev(cli: GlobalOptions, **options: Any) -> None:
 def _run_judges(
     cli: GlobalOptions, keys: list[Path], *, log_format: Any, log_level: str, **options: Any
 ) -> None:
+    from coordq.coordination.verdicts.judges.judge import JudgeSettings, run_judges
     from coordq.engine.redis_url import parse
-    from coordq.runtime.logs import configure
-    from coordq.runtime.verdicts.start import JudgeSettings, run_judges
+    from coordq.work.process.logs import configure
 
     who = keys[0].stem if len(keys) == 1 else "dev"
     configure(who, form=log_format, level=log_level, everything=False, role="judge")
@@ -138,7 +138,7 @@ def _run_judges(
 @option("--show", "Print the public key of an existing file.", is_flag=True)
 def judges_key(cli: GlobalOptions, *, path: str, show: bool) -> None:
     """Write a new private key to a file, and print its public key."""
-    from coordq.client.judge_files import create_key, read_key
+    from coordq.coordination.verdicts.judges.files import create_key, read_key
 
     key = read_key(path) if show else create_key(path)
     cli.print({"public_key": key.public_key}, key.public_key)
@@ -170,7 +170,7 @@ def judges_admit(cli: GlobalOptions, *, name: str, **options: Any) -> None:
 @_read_options
 def judges_list(cli: GlobalOptions, **options: Any) -> None:
     """List the judges. With --json, print the signed list, which works as a --file."""
-    from coordq.consensus.diversity import diversity_warnings
+    from coordq.work.flows.similar_agents import diversity_warnings
 
     judges = _judges(cli).list(**options)
     cli.print(judges, _summary(judges), f"Signed by {judges.operator_public_key}")
@@ -191,7 +191,7 @@ def _rows(judges: Iterable[JudgeInfo]) -> Iterable[Row]:
 @_change_options
 def judges_exclude(cli: GlobalOptions, *, evidence_file: IO[bytes], **options: Any) -> None:
     """Exclude a judge on evidence that it signed contradicting votes."""
-    from coordq.consensus.byzantine.evidence import Evidence
+    from coordq.coordination.verdicts.protocol.evidence import Evidence
 
     evidence = Evidence.decode(_read(evidence_file))
     judges = _judges(cli).exclude(evidence, **options)
@@ -234,9 +234,9 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
 
     The exit code is 0 if it is valid, and 1 if it is not.
     """
-    from coordq.consensus.byzantine.certificate import Certificate
-    from coordq.consensus.byzantine.evidence import Evidence
-    from coordq.json_fields import parse_object
+    from coordq.base.json_fields import parse_object
+    from coordq.coordination.verdicts.protocol.certificate import Certificate
+    from coordq.coordination.verdicts.protocol.evidence import Evidence
 
     data, judges = _read(document), _trusted_list(cli, **options)
     if "judge" in parse_object(data):
@@ -276,7 +276,7 @@ def _trusted_list(
     cli: GlobalOptions, *, group: str, file: str | None, operator_public_key: str | None
 ) -> JudgeList:
     """Returns the list. A file may be of any namespace and group: outsiders use it too."""
-    from coordq.client.judge_files import read_judge_list
+    from coordq.coordination.verdicts.judges.files import read_judge_list
 
     if operator_public_key is None:
         operator_public_key = settings.get("OPERATOR_PUBLIC_KEY")
@@ -286,6 +286,6 @@ def _trusted_list(
 
 
 def _read(file: IO[bytes]) -> bytes:
-    from coordq.consensus.byzantine.encoding import DOCUMENT_BYTES_MAX
+    from coordq.coordination.verdicts.protocol.encoding import DOCUMENT_BYTES_MAX
 
     return file.read(DOCUMENT_BYTES_MAX + 1)

@@ -10,10 +10,10 @@ import click
 
 from coordq.errors import InvalidOption
 from coordq.interfaces.cli.click_base import CLICommand, option
-from coordq.interfaces.cli.coordination.consensus_option import consensus_option
+from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.views.table import Column, Row
-from coordq.interfaces.views.verdict import verdict_fields
+from coordq.interfaces.cli.views.table import Column, Row
+from coordq.interfaces.cli.views.verdict import verdict_fields
 
 _COUNTERS: Final = ("signed", "missed", "late", "bad_signatures", "equivocations")
 _RECORD_COLUMNS: Final = (

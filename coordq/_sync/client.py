@@ -1,0 +1,158 @@
+# Generated from ../client.py by scripts/generate_sync_client.py: do not edit.
+"""The sync client: one object with an API for each subject."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Self
+
+from coordq.base import features, settings
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus._sync.api import ConsensusAPI
+    from coordq.coordination.consensus._sync.fleet_store import FleetStore
+    from coordq.coordination.gossip._sync.api import GossipAPI
+    from coordq.coordination.memory._sync.api import MemoryAPI
+    from coordq.coordination.plans._sync.api import PlansAPI
+    from coordq.coordination.verdicts._sync.api import VerdictsAPI
+    from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
+    from coordq.fleet.agents._sync.api import AgentsAPI
+    from coordq.fleet.breakers._sync.api import BreakersAPI
+    from coordq.fleet.bus._sync.api import BusAPI
+    from coordq.fleet.bus.sessions._sync.api import SessionsAPI
+    from coordq.fleet.routing._sync.api import RoutingAPI
+    from coordq.fleet.supervisor._sync.api import FleetAPI
+    from coordq.fleet.topology._sync.api import TopologyAPI
+    from coordq.work.flows._sync.api import FlowsAPI
+    from coordq.work.limits._sync.api import LimitsAPI
+    from coordq.work.schedules._sync.api import SchedulesAPI
+    from coordq.work.tasks._sync.api import TasksAPI
+    from coordq.work.tasks.dead_letters._sync.api import DeadLettersAPI
+    from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.queues._sync.api import QueuesAPI
+    from coordq.work.tasks.queues.calls import NamespaceStats
+    from coordq.work.tasks.tenants._sync.api import TenantsAPI
+    from coordq.work.worker._sync.api import WorkersAPI
+
+
+class Client:
+    """A connection to a namespace, which threads may share. Made by `connect`.
+
+    Each attribute is the API of one feature, whose code is imported when it is first used.
+    """
+
+    tasks: TasksAPI
+    """Enqueue tasks, wait for their results, and inspect, cancel or retry them."""
+    queues: QueuesAPI
+    """List, pause, configure and purge queues."""
+    dead_letters: DeadLettersAPI
+    """Tasks that have used up their retries."""
+    tenants: TenantsAPI
+    """Tenants, and their shares of the queues."""
+    limits: LimitsAPI
+    """Rate limits, concurrency limits and budgets."""
+    schedules: SchedulesAPI
+    """Tasks that are enqueued at intervals or by cron."""
+    flows: FlowsAPI
+    """Graphs of tasks that depend on each other."""
+    workers: WorkersAPI
+    """List, drain and stop running workers."""
+    fleet: FleetAPI
+    """The health of all workers, their leader, and the read-only mode."""
+    agents: AgentsAPI
+    """The registry of agents, recommendations and load balancers."""
+    topology: TopologyAPI
+    """Which agents may send messages to each other."""
+    routing: RoutingAPI
+    """Find the agent whose interests match a text."""
+    breakers: BreakersAPI
+    """Circuit breakers, retry budgets and bulkheads."""
+    bus: BusAPI
+    """Publish and receive messages."""
+    sessions: SessionsAPI
+    """Conversations that all participants see in the same order."""
+    consensus: ConsensusAPI
+    """Leader elections, a registry and ordered logs, in etcd or else in this Redis."""
+    gossip: GossipAPI
+    """Live members, their metadata and small broadcasts; they work while Redis is down."""
+    judges: JudgesAPI
+    """The signed list of the agents that may sign verdicts."""
+    verdicts: VerdictsAPI
+    """Tasks that a quorum of judges decides, the records of judges, and evidence."""
+    memory: MemoryAPI
+    """What the agents decided, tried and learned."""
+    plans: PlansAPI
+    """Plans and small shared values that many edit at once, also while they are cut off."""
+
+    def __init__(
+        self, engine: Engine, *, consensus: str | None = None, gossip: str | None = None
+    ) -> None:
+        self.engine = engine
+        self._consensus_url = consensus or settings.get("CONSENSUS")
+        self._gossip_seeds = gossip
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in features.CLIENT_ATTRIBUTES:
+                return object.__getattribute__(self, name)  # raises the usual AttributeError
+            api = features.load_api(features.CLIENT_ATTRIBUTES[name]).for_client(self)
+            return vars(self).setdefault(name, api)  # threads that race all get the first one
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *features.CLIENT_ATTRIBUTES})
+
+    def _fleet_store(self) -> FleetStore | None:
+        """Returns the fleet's settings in etcd; None if no etcd is configured."""
+        if self.consensus_url is None:
+            return None
+        store: type[FleetStore] = features.load_operation("fleet_store")
+        return store(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
+
+    @property
+    def namespace(self) -> str:
+        """The part of the Redis that this client uses."""
+        return self.engine.namespace
+
+    @property
+    def gossip_seeds(self) -> str | None:
+        """What was given as `gossip`."""
+        return self._gossip_seeds
+
+    @property
+    def consensus_url(self) -> str | None:
+        """The address of etcd, with its password; None if none is configured."""
+        return self._consensus_url
+
+    def stats(self) -> NamespaceStats:
+        """Returns queues, counters and live workers at a glance."""
+        from coordq.work.tasks.queues._sync.api import read_stats
+
+        return read_stats(self.engine)
+
+    def events(self, *, after: str = "0", follow: bool = False) -> Iterator[Event]:
+        """Yields what happened after a position in the event stream, oldest first.
+
+        after: the `at` of an event, "0" for all that is kept, "$" for events from now on.
+        follow: never ends, and waits for what happens next.
+
+        Raises InvalidOption.
+        """
+        from coordq.work.tasks.events._sync.api import read_events
+
+        return read_events(self.engine, arguments.position(after), follow=follow)
+
+    def close(self) -> None:
+        """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        for attribute, method in features.ON_CLOSE:
+            if attribute in vars(self):
+                getattr(vars(self)[attribute], method)()
+        self.engine.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,1 @@
+"""What every feature uses: ids, names, the clock, settings, and the table of features."""

@@ -1,0 +1,116 @@
+"""Makes sortable task ids that contain their shard.
+
+An id is 22 characters of base32hex (0-9, a-v), an alphabet that sorts like its values and that
+Lua's `tonumber(text, 32)` reads:
+
+    9 characters   milliseconds since 1970 (until the year 3084)
+    2 characters   shard, 0 to 1023
+    9 characters   45 random bits, new every millisecond
+    2 characters   a counter from 0, with overflow into the random part, so that the ids of a
+                   process sort by creation
+
+A ULID or UUIDv7 would be longer by 4 to 14 characters in every key and every queue entry, and could
+not contain the Redis Cluster slot of its task.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from threading import Lock
+from typing import Final
+
+from coordq.base.clock import redis_now_ms
+
+SHARDS_MAX: Final = 1024
+_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuv"
+_PAIRS: Final = [a + b for a in _ALPHABET for b in _ALPHABET]
+_FORM: Final = re.compile(r"[0-9a-v]{22}\Z")
+_PAIR: Final = len(_PAIRS)
+
+_lock = Lock()
+_last_ms = 0
+_random = 0
+_counter = 0
+_prefixes: dict[int, str] = {}
+
+
+def _encode(number: int, length: int) -> str:
+    """`number` in base32hex, padded to `length`."""
+    text = ""
+    for _ in range((length + 1) // 2):
+        number, pair = divmod(number, _PAIR)
+        text = _PAIRS[pair] + text
+    return text[-length:]
+
+
+def _make_prefix(shard: int) -> str:
+    """All of an id but its last two characters."""
+    prefix = _prefixes[shard] = _encode(_last_ms, 9) + _PAIRS[shard] + _encode(_random, 9)
+    return prefix
+
+
+def new_id(shard: int = 0) -> str:
+    """A new id on `shard`. Within a process, later ids sort after earlier ones.
+
+    A clock that steps back does not break the order: the last millisecond is used until the clock
+    has caught up.
+    """
+    global _last_ms, _random, _counter  # noqa: PLW0603 - the generator is process-wide state
+    now = redis_now_ms()
+    with _lock:
+        if now > _last_ms:
+            _last_ms, _random, _counter = now, int.from_bytes(os.urandom(6), "big") >> 4, 0
+            _prefixes.clear()
+        elif _counter == _PAIR - 1:
+            _random, _counter = _random + 1, 0
+            _prefixes.clear()
+        else:
+            _counter += 1
+        return (_prefixes.get(shard) or _make_prefix(shard)) + _PAIRS[_counter]
+
+
+def allow_earlier_ids() -> None:
+    """Let the next id have an earlier time than the last one, which came from a wrong clock."""
+    global _last_ms  # noqa: PLW0603 - the generator is process-wide state
+    with _lock:
+        _last_ms = 0
+
+
+def _reset_after_fork() -> None:
+    """Use new random bits in a forked child, so that it does not repeat its parent's ids."""
+    global _last_ms, _lock
+    _last_ms, _lock = 0, Lock()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)
+
+
+def child_id(parent: str, key: str, shard: int | None = None) -> str:
+    """The id of a child of `parent`: always the same for the same key.
+
+    shard: by default the parent's.
+    It has the parent's time, and its random part is derived from parent and key. So creating the
+    child again, after a crash or a lost reply, does not make a second one. A parent that is not an
+    id has no time, and needs `shard`.
+    """
+    seed = hashlib.blake2b(f"{parent}\0{key}".encode(), digest_size=8).digest()
+    time = parent[:9] if is_id(parent) else "0" * 9
+    where = parent[9:11] if shard is None else _PAIRS[shard]
+    return time + where + _encode(int.from_bytes(seed, "big") >> 9, 11)
+
+
+def is_id(text: str) -> bool:
+    """Whether `text` has the form of an id."""
+    return _FORM.match(text) is not None
+
+
+def shard_of(task_id: str) -> int:
+    """The shard of a task."""
+    return int(task_id[9:11], 32)
+
+
+def created_ms(task_id: str) -> int:
+    """When a task was created, in milliseconds since 1970 by its producer's `redis_now_ms`."""
+    return int(task_id[:9], 32)

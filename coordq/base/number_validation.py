@@ -1,0 +1,46 @@
+"""Checks numbers from callers and in settings. True and False are not numbers."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final, TypeGuard
+
+from coordq.errors import InvalidOption
+
+DIGITS_MAX: Final = 4300
+"""The most digits that an integer may have: Python reads no longer ones from JSON."""
+
+
+def has_long_number(text: bytes) -> bool:
+    """Whether JSON may hold an integer that is too long to be read. Looks at samples only."""
+    step = DIGITS_MAX // 2
+    return any(text[at : at + step].isdigit() for at in range(0, len(text), step))
+
+
+def is_whole(value: object, least: float = -inf, most: float = inf) -> TypeGuard[int]:
+    """Whether `value` is a whole number from `least` to `most`, both included."""
+    return isinstance(value, int) and not isinstance(value, bool) and least <= value <= most
+
+
+def is_number(value: object, least: float = -inf, most: float = inf) -> TypeGuard[float]:
+    """Whether `value` is a number from `least` to `most`, both included. NaN is in no range."""
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    return number and least <= value <= most  # type: ignore[operator]  # a number here
+
+
+def whole(option: str, value: object, least: int = 0, most: float = inf) -> int:
+    """`value` itself if it is a whole number from `least` to `most`. Raises InvalidOption."""
+    if not is_whole(value, least, most):
+        bounds = f", {least} or more" if most == inf else f" from {least} to {most:,}"
+        raise InvalidOption(f"{option}={value!r}: give a whole number{bounds}.", option=option)
+    return value
+
+
+def check_range(option: str, value: float, low: float, high: float) -> None:
+    """Raise InvalidOption unless `value` is from `low` to `high`, both included."""
+    if not low <= value <= high:
+        raise InvalidOption(
+            f"{option} = {value:g}: use a value from {low:g} to {high:g}.",
+            option=option,
+            value=value,
+        )

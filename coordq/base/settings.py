@@ -1,0 +1,76 @@
+"""Reads the environment, as the only module: every setting is `COORDQ_<NAME>`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+PREFIX = "COORDQ_"
+PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git")
+"""One of these marks the top folder of a project."""
+
+
+def get(name: str, default: str | None = None) -> str | None:
+    """The value of `COORDQ_<name>`, or `default` when it is unset or empty."""
+    return os.environ.get(PREFIX + name) or default
+
+
+def is_empty(name: str) -> bool:
+    """Whether `COORDQ_<name>` is set to nothing, as by `COORDQ_URL=$UNSET`."""
+    return os.environ.get(PREFIX + name) == ""
+
+
+def rq_url() -> str | None:
+    """RQ_REDIS_URL, by which RQ's own commands find their Redis."""
+    return os.environ.get("RQ_REDIS_URL") or None
+
+
+def rq_key_prefix() -> str:
+    """RQ_KEY_PREFIX, with which rq 3 begins its keys."""
+    return os.environ.get("RQ_KEY_PREFIX") or "rq"
+
+
+def project_folder() -> Path:
+    """The project that this process belongs to; each has an embedded server of its own.
+
+    It is COORDQ_PROJECT; else the nearest folder with one of PROJECT_FILES, from the working
+    directory up to below the home directory; else the working directory. Raises OSError when the
+    working directory was deleted.
+    """
+    if chosen := get("PROJECT"):
+        return Path(chosen).expanduser().resolve()
+    here, home = Path.cwd(), Path(os.environ.get("HOME", "/")).resolve()
+    for folder in (here, *here.parents):
+        if folder == home:  # a repository of dotfiles does not make all projects one
+            break
+        if any(os.path.lexists(folder / name) for name in PROJECT_FILES):
+            return folder
+    return here
+
+
+def environment(**changes: str) -> dict[str, str]:
+    """The environment for a child process: ours, with `changes`, and with the location of coordq.
+
+    So a child finds coordq even in a checkout that is not installed, and belongs to our project
+    whatever its working directory is.
+    """
+    values = dict(os.environ)
+    with suppress(OSError):
+        values["COORDQ_PROJECT"] = str(project_folder())
+    values |= changes
+    home = Path(__file__).resolve().parents[2]
+    # An editable install needs no path, and the checkout's `workers` would hide the user's.
+    on_path = False
+    with suppress(OSError):
+        on_path = any(Path(folder).resolve() == home for folder in sys.path)
+    if on_path and home.name not in {"site-packages", "dist-packages"}:
+        known = values.get("PYTHONPATH")
+        values["PYTHONPATH"] = f"{known}{os.pathsep}{home}" if known else str(home)
+    return values
+
+
+def export(name: str, value: str) -> None:
+    """Sets `COORDQ_<name>` for this process and the children that it starts."""
+    os.environ[PREFIX + name] = value

@@ -1,0 +1,51 @@
+"""Text that several modules build: amounts, lists of names, and "did you mean"."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+LISTED_MAX = 5
+
+
+def pluralize(amount: int, noun: str) -> str:
+    """An amount with its noun in the right form: 1 worker, 3 workers, 1,200 batches."""
+    if amount != 1:
+        noun += "es" if noun.endswith(("s", "x", "ch", "sh")) else "s"
+    return f"{amount:,} {noun}"
+
+
+def format_decimal(amount: float) -> str:
+    """`amount` with up to six decimals, without zeros at the end."""
+    return f"{amount:.6f}".rstrip("0").rstrip(".")
+
+
+def join_names(names: Sequence[str], limit: int = LISTED_MAX) -> str:
+    """The first `limit` names in the given order: ann, bob and 3 more."""
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
+
+
+def one_line(text: str, limit: int = 500) -> str:
+    """`text` without line breaks and repeated spaces, cut to `limit` characters."""
+    return " ".join(text.split())[:limit]
+
+
+_WORD_MAX: Final = 200
+"""Characters that are compared; the time for that grows faster than their square."""
+
+
+def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:
+    """The known name that is most like `word`, or None when none is.
+
+    cutoff: how alike they must be, from 0 to 1.
+    """
+    found = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
+    return found[0] if found else None
+
+
+def did_you_mean(word: object, known: Iterable[str]) -> str:
+    """End of an error message: `; did you mean 'priority'?`, or "" when no name is like `word`."""
+    found = closest(word, known)
+    return "" if found is None else f"; did you mean {found!r}?"

@@ -1,0 +1,159 @@
+"""The async client: one object with an API for each subject."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Any, Self
+
+from coordq.base import features, settings
+from coordq.engine.async_engine import AsyncEngine
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus.api import AsyncConsensusAPI
+    from coordq.coordination.consensus.fleet_store import FleetStore
+    from coordq.coordination.gossip.api import AsyncGossipAPI
+    from coordq.coordination.memory.api import AsyncMemoryAPI
+    from coordq.coordination.plans.api import AsyncPlansAPI
+    from coordq.coordination.verdicts.api import AsyncVerdictsAPI
+    from coordq.coordination.verdicts.judges.api import AsyncJudgesAPI
+    from coordq.fleet.agents.api import AsyncAgentsAPI
+    from coordq.fleet.breakers.api import AsyncBreakersAPI
+    from coordq.fleet.bus.api import AsyncBusAPI
+    from coordq.fleet.bus.sessions.api import AsyncSessionsAPI
+    from coordq.fleet.routing.api import AsyncRoutingAPI
+    from coordq.fleet.supervisor.api import AsyncFleetAPI
+    from coordq.fleet.topology.api import AsyncTopologyAPI
+    from coordq.work.flows.api import AsyncFlowsAPI
+    from coordq.work.limits.api import AsyncLimitsAPI
+    from coordq.work.schedules.api import AsyncSchedulesAPI
+    from coordq.work.tasks.api import AsyncTasksAPI
+    from coordq.work.tasks.dead_letters.api import AsyncDeadLettersAPI
+    from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.queues.api import AsyncQueuesAPI
+    from coordq.work.tasks.queues.calls import NamespaceStats
+    from coordq.work.tasks.tenants.api import AsyncTenantsAPI
+    from coordq.work.worker.api import AsyncWorkersAPI
+
+
+class AsyncClient:
+    """A connection to a namespace, which event loops may share. Made by `connect_async`.
+
+    Each attribute is the API of one feature, whose code is imported when it is first used.
+    """
+
+    tasks: AsyncTasksAPI
+    """Enqueue tasks, wait for their results, and inspect, cancel or retry them."""
+    queues: AsyncQueuesAPI
+    """List, pause, configure and purge queues."""
+    dead_letters: AsyncDeadLettersAPI
+    """Tasks that have used up their retries."""
+    tenants: AsyncTenantsAPI
+    """Tenants, and their shares of the queues."""
+    limits: AsyncLimitsAPI
+    """Rate limits, concurrency limits and budgets."""
+    schedules: AsyncSchedulesAPI
+    """Tasks that are enqueued at intervals or by cron."""
+    flows: AsyncFlowsAPI
+    """Graphs of tasks that depend on each other."""
+    workers: AsyncWorkersAPI
+    """List, drain and stop running workers."""
+    fleet: AsyncFleetAPI
+    """The health of all workers, their leader, and the read-only mode."""
+    agents: AsyncAgentsAPI
+    """The registry of agents, recommendations and load balancers."""
+    topology: AsyncTopologyAPI
+    """Which agents may send messages to each other."""
+    routing: AsyncRoutingAPI
+    """Find the agent whose interests match a text."""
+    breakers: AsyncBreakersAPI
+    """Circuit breakers, retry budgets and bulkheads."""
+    bus: AsyncBusAPI
+    """Publish and receive messages."""
+    sessions: AsyncSessionsAPI
+    """Conversations that all participants see in the same order."""
+    consensus: AsyncConsensusAPI
+    """Leader elections, a registry and ordered logs, in etcd or else in this Redis."""
+    gossip: AsyncGossipAPI
+    """Live members, their metadata and small broadcasts; they work while Redis is down."""
+    judges: AsyncJudgesAPI
+    """The signed list of the agents that may sign verdicts."""
+    verdicts: AsyncVerdictsAPI
+    """Tasks that a quorum of judges decides, the records of judges, and evidence."""
+    memory: AsyncMemoryAPI
+    """What the agents decided, tried and learned."""
+    plans: AsyncPlansAPI
+    """Plans and small shared values that many edit at once, also while they are cut off."""
+
+    def __init__(
+        self, engine: AsyncEngine, *, consensus: str | None = None, gossip: str | None = None
+    ) -> None:
+        self.engine = engine
+        self._consensus_url = consensus or settings.get("CONSENSUS")
+        self._gossip_seeds = gossip
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in features.CLIENT_ATTRIBUTES:
+                return object.__getattribute__(self, name)  # raises the usual AttributeError
+            api = features.load_api_async(features.CLIENT_ATTRIBUTES[name]).for_client(self)
+            return vars(self).setdefault(name, api)  # threads that race all get the first one
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *features.CLIENT_ATTRIBUTES})
+
+    def _fleet_store(self) -> FleetStore | None:
+        """Returns the fleet's settings in etcd; None if no etcd is configured."""
+        if self.consensus_url is None:
+            return None
+        store: type[FleetStore] = features.load_operation_async("fleet_store")
+        return store(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
+
+    @property
+    def namespace(self) -> str:
+        """The part of the Redis that this client uses."""
+        return self.engine.namespace
+
+    @property
+    def gossip_seeds(self) -> str | None:
+        """What was given as `gossip`."""
+        return self._gossip_seeds
+
+    @property
+    def consensus_url(self) -> str | None:
+        """The address of etcd, with its password; None if none is configured."""
+        return self._consensus_url
+
+    async def stats(self) -> NamespaceStats:
+        """Returns queues, counters and live workers at a glance."""
+        from coordq.work.tasks.queues.api import read_stats
+
+        return await read_stats(self.engine)
+
+    def events(self, *, after: str = "0", follow: bool = False) -> AsyncIterator[Event]:
+        """Yields what happened after a position in the event stream, oldest first.
+
+        after: the `at` of an event, "0" for all that is kept, "$" for events from now on.
+        follow: never ends, and waits for what happens next.
+
+        Raises InvalidOption.
+        """
+        from coordq.work.tasks.events.api import read_events_async
+
+        return read_events_async(self.engine, arguments.position(after), follow=follow)
+
+    async def close(self) -> None:
+        """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        for attribute, method in features.ON_CLOSE:
+            if attribute in vars(self):
+                await getattr(vars(self)[attribute], method)()
+        await self.engine.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

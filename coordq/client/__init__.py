@@ -1,1 +1,0 @@
-"""The sync and the async client: what `coordq.connect` and `coordq.connect_async` return."""

@@ -1,1 +1,0 @@
-"""The APIs of the async client, one module each."""

@@ -1,1 +1,0 @@
-"""The APIs of the async client for consensus, gossip and verdicts."""

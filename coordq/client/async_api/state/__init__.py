@@ -1,1 +1,0 @@
-"""The APIs of shared plans and memory."""

@@ -1,1 +1,0 @@
-"""Operations of agents that take tasks without a worker, shared by both clients."""

@@ -1,1 +1,0 @@
-"""Election, registry and log above a consensus store, for both clients and the supervisor."""

@@ -1,1 +1,0 @@
-"""Operations on memory that both clients and the supervisor share."""

@@ -1,1 +1,0 @@
-"""What several APIs, the workers and the supervisor share."""

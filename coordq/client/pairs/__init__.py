@@ -1,1 +1,0 @@
-"""What is written twice, since it shares connections on one side and blocks on the other."""

@@ -1,1 +1,0 @@
-"""Operations on plans that both clients and the supervisor share."""

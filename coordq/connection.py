@@ -1,0 +1,104 @@
+"""`connect()` for code that blocks, and `connect_async()` for code with an event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any
+
+from coordq.base import features, settings
+
+if TYPE_CHECKING:  # each function imports only its own client
+    from coordq._sync.client import Client
+    from coordq.client import AsyncClient
+
+
+def connect(
+    url: str | None = None,
+    *,
+    namespace: str | None = None,
+    redis_timeout: float | None = 10.0,
+    consensus: str | None = None,
+    gossip: str | None = None,
+) -> Client:
+    """Connects to a Redis. Threads may share the client, and forked processes may use it.
+
+    url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
+        redis+cluster://h1,h2 or fake://. Default: COORDQ_URL, or the project's embedded server.
+    namespace: the part of the Redis to use. Default: `?ns=` in the URL, COORDQ_NAMESPACE or "main".
+    redis_timeout: seconds for which a call tries to reach Redis before it raises RedisUnreachable.
+    consensus: the etcd for `client.consensus`, as in etcd://a,b,c; it is contacted on first use.
+        Default: COORDQ_CONSENSUS. Without both, `client.consensus` uses this Redis.
+    gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. Default:
+        COORDQ_GOSSIP, or those that Redis knows. While Redis is down, use `connect_gossip`.
+
+    Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer
+    (server-too-old, eviction-enabled), SchemaMismatch.
+    """
+    from coordq._sync.client import Client
+    from coordq.engine.sync_engine import open_engine
+
+    consensus = _consensus_url(consensus)  # a wrong one is refused before anything is opened
+    engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
+    return Client(engine, consensus=consensus, gossip=gossip)
+
+
+class PendingConnection:
+    """What `connect_async` returns: await it, or use it with `async with`."""
+
+    def __init__(
+        self,
+        url: str | None,
+        namespace: str | None,
+        redis_timeout: float | None,
+        consensus: str | None,
+        gossip: str | None,
+    ) -> None:
+        self._url, self._namespace, self._redis_timeout = url, namespace, redis_timeout
+        self._consensus, self._gossip = consensus, gossip
+        self._client: AsyncClient | None = None
+
+    async def _open(self) -> AsyncClient:
+        from coordq.client import AsyncClient
+        from coordq.engine.async_engine import open_async_engine
+
+        return AsyncClient(
+            await open_async_engine(
+                self._url, namespace=self._namespace, redis_timeout_s=self._redis_timeout
+            ),
+            consensus=self._consensus,
+            gossip=self._gossip,
+        )
+
+    def __await__(self) -> Generator[Any, None, AsyncClient]:
+        return self._open().__await__()
+
+    async def __aenter__(self) -> AsyncClient:
+        self._client = await self._open()
+        return self._client
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._client is not None:
+            await self._client.close()
+
+
+def connect_async(
+    url: str | None = None,
+    *,
+    namespace: str | None = None,
+    redis_timeout: float | None = 10.0,
+    consensus: str | None = None,
+    gossip: str | None = None,
+) -> PendingConnection:
+    """Connects from an event loop. Await the result, or use it with `async with`.
+
+    Arguments and errors are those of `coordq.connect`.
+    """
+    return PendingConnection(url, namespace, redis_timeout, _consensus_url(consensus), gossip)
+
+
+def _consensus_url(url: str | None) -> str | None:
+    """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
+    chosen = settings.get("CONSENSUS") if url is None else url
+    if chosen is not None:
+        features.load_part("parse_store_url")(chosen)
+    return chosen

@@ -1,1 +1,0 @@
-"""The rules of agreement, without I/O, clocks or randomness: callers pass those in as values."""

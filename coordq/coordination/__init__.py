@@ -1,0 +1,1 @@
+"""Optional features by which agents agree: consensus, gossip, verdicts, memory and plans."""

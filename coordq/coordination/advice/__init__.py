@@ -1,0 +1,1 @@
+"""Recommends a coordination strategy: `coordq.advise_consensus`."""

@@ -1,0 +1,341 @@
+"""Recommends a consensus strategy for a fleet, with its sizes, reasons and commands.
+
+The first matching row decides:
+
+    rule                  agents  faults     consistency  strategy
+    byzantine             4-31    byzantine  any          byzantine: 3f+1 judges vote
+    byzantine-committee   32-     byzantine  any          hybrid: such judges, gossip for the rest
+    two-agents            1-2     crash      any          none, unless failed voters are tolerated
+    one-machine, fixed-sequence, static-group             the same
+    eventual              3-      crash      eventual     gossip
+    mixed                 3-      crash      mixed        hybrid: voters decide, gossip spreads
+    independent-groups    6-      crash      strong       hierarchical, if groups may decide alone
+    small                 3-7     crash      strong       raft: 3 to 7 voters
+    medium                8-30    crash      strong       raft: 5 voters
+    large                 31-211  crash      strong       hybrid: 5 voters, and gossip
+    very-large            212-    crash      strong       hierarchical: groups, and a top group
+
+`raft` stands for etcd. A voter is a server; agents are its clients.
+
+The limits are rules of thumb. Beyond 7 voters each decision waits for more disks, and tolerating
+more faults is not worth it. Beyond 30 agents gossip relieves the voters of notifying each one.
+Beyond 31 judges a verdict takes some two thousand messages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import ceil
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.coordination.advice import setup_commands
+from coordq.coordination.advice.requirements import (
+    BYZANTINE_MAX,
+    VOTERS_MAX,
+    VOTERS_MIN,
+    ConsensusRequirements,
+    check_requirements,
+)
+
+STRATEGIES: Final = ("raft", "gossip", "byzantine", "hierarchical", "hybrid", "none")
+
+VOTERS_DEFAULT: Final = 5
+"""The default: one may be down for an upgrade while another one crashes. Fewer if there are fewer
+agents."""
+SINGLE_LEADER_MAX: Final = 30
+HIERARCHY_MIN: Final = 212
+GROUP_SIZE: Final = 16
+"""Agents per group of a hierarchy: its leader has few to notify, and one top group can hold all
+leaders."""
+_NONE_NEEDED: Final = {
+    "two-agents": "one or two agents coordinate through the queue and its messages",
+    "one-machine": "on one machine the one Redis orders all decisions; voters would fail with it",
+    "fixed-sequence": "a fixed sequence of steps leaves nothing to decide: submit it as a flow",
+    "static-group": "members and roles that never change need no election: use a fleet file",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ConsensusAdvice(JSONFields):
+    """A strategy with its sizes, and the commands that set it up."""
+
+    strategy: str
+    """raft, gossip, byzantine, hierarchical, hybrid, or none if none is needed."""
+    rule: str
+    """The row of the table that decided."""
+    agents: int
+    faults: str
+    consistency: str
+    voters: int
+    """Servers, or judges, that decide together; of a hierarchy those of the top group."""
+    quorum: int
+    """How many voters must agree; 0: none."""
+    tolerates: int
+    """How many voters may fail at once, as `faults` says."""
+    groups: int
+    """1 unless the strategy makes groups."""
+    group_size: int
+    """The size of the largest group."""
+    reasons: tuple[str, ...]
+    limitations: tuple[str, ...]
+    """What the strategy does not guarantee."""
+    setup: tuple[str, ...]
+    """Shell commands that set it up, with example names; lines with # say where to run them."""
+
+
+def advise_consensus(
+    agents: int,
+    *,
+    faults: str = "crash",
+    consistency: str = "strong",
+    tolerate: int | None = None,
+    on_partition: str | None = None,
+    independent: bool = False,
+    one_machine: bool = False,
+    fixed_sequence: bool = False,
+    static_group: bool = False,
+) -> ConsensusAdvice:
+    """Recommend a consensus strategy for a number of agents.
+
+    faults: crash, agents stop; byzantine, they may also lie. consistency: strong, all see one order
+    of decisions; eventual, they converge; mixed, decisions are strong and other messages eventual.
+    tolerate: how many voters may fail at once; None: as many as the size allows. on_partition: what
+    matters more during a network partition, consistent or available. independent: whether groups of
+    agents may decide their own matters. one_machine: all agents run on one. fixed_sequence: they
+    work in an order that is known beforehand. static_group: members and roles never change. With
+    one of these three, or up to two agents, no strategy is needed, unless agents may lie or
+    `tolerate` asks for voters.
+
+    Raises InvalidInput (unsatisfiable-requirements) where no strategy fits, with what would be
+    `possible`, and InvalidOption.
+    """
+    flags = (independent, one_machine, fixed_sequence, static_group)
+    needs = ConsensusRequirements(agents, faults, consistency, tolerate, on_partition, *flags)
+    check_requirements(needs)
+    if faults == "byzantine":
+        return _byzantine(needs)
+    simple = (agents < VOTERS_MIN, one_machine, fixed_sequence, static_group)
+    if any(simple) and (not tolerate or consistency == "eventual"):
+        return _none(needs, list(_NONE_NEEDED)[simple.index(True)])
+    if consistency == "eventual":
+        return _gossip(needs)
+    if consistency == "mixed":
+        return _hybrid(needs, "mixed", "a few voters decide, all other messages spread by gossip")
+    return _strong(needs)
+
+
+def _strong(needs: ConsensusRequirements) -> ConsensusAdvice:
+    """The strategy for one order of decisions, by the number of agents."""
+    if needs.independent and needs.agents >= 2 * _voters_needed(needs):
+        return _hierarchical(
+            needs, "independent-groups", "groups may decide alone, so no decision needs all agents"
+        )
+    if needs.agents <= SINGLE_LEADER_MAX:
+        return _raft(needs)
+    if needs.agents < HIERARCHY_MIN:
+        reasons = f"beyond {SINGLE_LEADER_MAX} agents a single leader has too many to notify"
+        return _hybrid(needs, "large", reasons)
+    reasons = f"beyond {HIERARCHY_MIN - 1} agents too many would compete for the same registers"
+    return _hierarchical(needs, "very-large", reasons)
+
+
+def _voters_needed(needs: ConsensusRequirements) -> int:
+    """How many voters are needed to tolerate the crashes."""
+    return max(VOTERS_MIN, 2 * (needs.tolerate or 1) + 1)
+
+
+# -- sizes -----------------------------------------------------------------------------------------
+
+
+def voter_count(agents: int, tolerate: int | None) -> int:
+    """How many servers vote in a majority decision: odd, 3 to 7, by default 5.
+
+    An even number would wait for one more vote, and tolerate no more crashes. Up to 7 agents get
+    a voter on the machine of each.
+    """
+    if tolerate is not None:
+        return max(VOTERS_MIN, 2 * tolerate + 1)
+    if agents > VOTERS_MAX:
+        return VOTERS_DEFAULT
+    return max(VOTERS_MIN, agents if agents % 2 else agents - 1)
+
+
+def replica_count(agents: int, tolerate: int | None) -> int:
+    """How many judges vote although some may lie: 3f+1."""
+    most = (min(agents, BYZANTINE_MAX) - 1) // 3
+    usual = most if agents <= BYZANTINE_MAX else 3
+    faulty = usual if tolerate is None else max(1, tolerate)
+    return 3 * faulty + 1
+
+
+def _advice(
+    needs: ConsensusRequirements, strategy: str, rule: str, **sizes: Any
+) -> ConsensusAdvice:
+    usual: dict[str, Any] = {
+        "voters": 0,
+        "quorum": 0,
+        "tolerates": 0,
+        "groups": 1,
+        "group_size": needs.agents,
+    }
+    return ConsensusAdvice(
+        strategy, rule, needs.agents, needs.faults, needs.consistency, **usual | sizes
+    )
+
+
+def _majority(needs: ConsensusRequirements, *, group_size: int = 0) -> dict[str, Any]:
+    """The sizes of a group that decides by majority."""
+    voters = voter_count(group_size or needs.agents, needs.tolerate)
+    return {
+        "voters": voters,
+        "quorum": voters // 2 + 1,
+        "tolerates": (voters - 1) // 2,
+    }
+
+
+_PARTITIONED: Final = (
+    "A side of a partition without a majority of the voters cannot decide, and reads old values."
+)
+_CRASHES_ONLY: Final = (
+    "An agent that lies, or a voter restored from a backup, breaks it: it tolerates crashes only."
+)
+_TASKS_STAY: Final = "Tasks and messages stay in Redis, and are as durable as Redis keeps them."
+
+
+def _none(needs: ConsensusRequirements, rule: str) -> ConsensusAdvice:
+    return _advice(
+        needs,
+        "none",
+        rule,
+        reasons=(_NONE_NEEDED[rule],),
+        limitations=(
+            (
+                "Nothing is decided while Redis is down, and its failover can lose the latest "
+                "decisions. If that matters, ask again with tolerate 1."
+            ),
+            "An agent that lies is not detected.",
+        ),
+        setup=setup_commands.queue_only(),
+    )
+
+
+def _raft(needs: ConsensusRequirements) -> ConsensusAdvice:
+    sizes = _majority(needs)
+    return _advice(
+        needs,
+        "raft",
+        "small" if needs.agents <= VOTERS_MAX else "medium",
+        **sizes,
+        reasons=(
+            "agents may crash but do not lie, and all see one order of decisions",
+            f"a majority of {sizes['voters']} voters decides; {sizes['tolerates']} may stop",
+            "the voters are the members of etcd, 3 to 7 whatever the size of the fleet",
+        ),
+        limitations=(_CRASHES_ONLY, _PARTITIONED, _TASKS_STAY),
+        setup=setup_commands.store(sizes["voters"]) + setup_commands.fleet(),
+    )
+
+
+def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
+    reasons = ["agents only have to converge: each notifies a few others in each round"]
+    if VOTERS_MIN <= needs.agents <= SINGLE_LEADER_MAX:
+        reasons.append(
+            f"gossip pays from about {SINGLE_LEADER_MAX} agents; for fewer, the bus does"
+        )
+    return _advice(
+        needs,
+        "gossip",
+        "eventual",
+        tolerates=needs.agents - 1,
+        reasons=tuple(reasons),
+        limitations=(
+            "No order of decisions, no lock, no leader: two agents may act on different data.",
+            "How soon all agents are reached is likely, not certain; it has to be measured.",
+            "False messages spread as well.",
+        ),
+        setup=setup_commands.fleet(gossip=True),
+    )
+
+
+def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
+    replicas = replica_count(needs.agents, needs.tolerate)
+    faulty = (replicas - 1) // 3
+    wide = needs.agents > BYZANTINE_MAX
+    reasons = [f"agents may lie: {replicas} judges outvote {faulty}, by 3f+1, with signed votes"]
+    limitations = [
+        f"More than {faulty} liars among the judges, or stolen keys, break it.",
+        "It goes on only while messages arrive in time; it stays right when they do not.",
+        "It does not make answers right: agents that are wrong in the same way agree.",
+    ]
+    if wide:
+        reasons.append(
+            f"beyond {BYZANTINE_MAX} agents all votes would be too many: the others hear of a "
+            "verdict by gossip, and check its certificate"
+        )
+        limitations.append("Agents outside the group have no vote.")
+    if needs.consistency == "eventual":
+        reasons.append("eventual consistency is not enough: without a vote nobody can detect a lie")
+    return _advice(
+        needs,
+        "hybrid" if wide else "byzantine",
+        "byzantine-committee" if wide else "byzantine",
+        voters=replicas,
+        quorum=2 * faulty + 1,
+        tolerates=faulty,
+        reasons=tuple(reasons),
+        limitations=tuple(limitations),
+        setup=setup_commands.judges(faulty) + (setup_commands.fleet(gossip=True) if wide else ()),
+    )
+
+
+def _hybrid(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAdvice:
+    sizes = _majority(needs)
+    return _advice(
+        needs,
+        "hybrid",
+        rule,
+        **sizes,
+        reasons=(
+            reason,
+            f"{sizes['voters']} voters decide by majority, of which {sizes['tolerates']} may stop",
+            "members and broadcast decisions spread by gossip",
+        ),
+        limitations=(
+            _CRASHES_ONLY,
+            _PARTITIONED,
+            "An agent may act on an outdated decision that it heard: it has to send its epoch.",
+            _TASKS_STAY,
+        ),
+        setup=setup_commands.store(sizes["voters"]) + setup_commands.fleet(gossip=True),
+    )
+
+
+def _hierarchical(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAdvice:
+    groups = max(2, ceil(needs.agents / GROUP_SIZE))
+    size = ceil(needs.agents / groups)
+    sizes = _majority(needs, group_size=needs.agents // groups)
+    voters = sizes["voters"]
+    return _advice(
+        needs,
+        "hierarchical",
+        rule,
+        **sizes,
+        groups=groups,
+        group_size=size,
+        reasons=(
+            reason,
+            f"{groups:,} groups of up to {size} have their own leaders, registers and logs",
+            f"a top group on {voters} voters decides what concerns all",
+            "groups share these voters; one that must go on without them gets its own",
+        ),
+        limitations=(
+            _CRASHES_ONLY,
+            "No order between decisions of different groups, unless the top group made it.",
+            f"A group that has lost more than {sizes['tolerates']} of its voters decides nothing.",
+            _TASKS_STAY,
+        ),
+        setup=setup_commands.store(voters)
+        + setup_commands.groups(voters)
+        + setup_commands.fleet(gossip=needs.agents > SINGLE_LEADER_MAX),
+    )

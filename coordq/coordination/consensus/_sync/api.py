@@ -1,0 +1,301 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.consensus`: leader elections, a registry and ordered logs in a consensus store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from coordq.base import clock
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.coordination.consensus import arguments
+from coordq.coordination.consensus._sync.leader_term import LeaderTerm
+from coordq.coordination.consensus._sync.runner import ConsensusRunner
+from coordq.coordination.consensus.election.campaign import Election, LeaderLease
+from coordq.coordination.consensus.election.model import LeaderInfo
+from coordq.coordination.consensus.log._sync.api import ConsensusLog
+from coordq.coordination.consensus.model import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
+from coordq.coordination.consensus.prefixed_store import ConflictRetries, internal_prefix
+from coordq.coordination.consensus.registry.model import RegistryEntry
+from coordq.coordination.consensus.registry.operations import ReplicatedRegistry
+from coordq.coordination.consensus.store_connections import (
+    OWN_REDIS,
+    ScopeAddress,
+    StoreConnections,
+)
+from coordq.coordination.consensus.store_url import configured_url
+from coordq.engine.redis_url import RedisURL, parse
+from coordq.engine.sync_concurrency import sleep
+from coordq.errors import ClientClosed, Conflict, InvalidOption
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+
+R = TypeVar("R")
+
+
+class ConsensusGroup:
+    """Elections, keys and logs with names of their own.
+
+    Each call may raise NoMajority, after which nothing was changed. A write may raise
+    OutcomeUnknown: it takes effect once or never. Without etcd the store is the namespace's Redis,
+    and calls raise UnsafeServer unless that is a single server with an append-only file.
+    """
+
+    def __init__(self, runner: ConsensusRunner, address: ScopeAddress) -> None:
+        self._runner, self._address = runner, address
+
+    def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
+        return self._runner.run(
+            lambda stores: work(ReplicatedRegistry(stores.scope(self._address)))
+        )
+
+    def _on_store(self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]) -> R:
+        return self._runner.run(lambda stores: work(stores.scope(self._address).store))
+
+    def group(self, name: str, *, consensus: str | None = None) -> ConsensusGroup:
+        """Returns a group within this one, with its own elections, keys and logs.
+
+        consensus: the URL of its own etcd, which all its users must give. Default: this group's.
+        """
+        url = self._address.url if consensus is None else configured_url(consensus)
+        prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
+        return ConsensusGroup(self._runner, self._address._replace(url=url, prefix=prefix))
+
+    def with_timeout(self, timeout: float | timedelta) -> ConsensusGroup:
+        """Returns the same group, whose requests try for `timeout` seconds instead of 10."""
+        timeout_s = arguments.request_seconds(timeout)
+        return ConsensusGroup(self._runner, self._address._replace(timeout_s=timeout_s))
+
+    @contextmanager
+    def lead(
+        self,
+        name: str,
+        *,
+        lease: float | timedelta = 10.0,
+        timeout: float | timedelta | None = None,
+        holder: str | None = None,
+        epoch_floor: int = 0,
+    ) -> Iterator[LeaderTerm]:
+        """Waits until elected, renews the lease in the background, and resigns after the block.
+
+        The block is not interrupted when the term ends: ask `term.is_valid`.
+
+        lease: seconds from this leader's last renewal until another may take over, 0.1 to 3600.
+        timeout: seconds until it raises WaitTimeout or NoMajority; 0 tries once. Default: never.
+        holder: what `leader` shows, such as an address. Default: HOST:PID.
+        epoch_floor: the epoch will be greater, such as the highest that another system has seen.
+        """
+        check_name("election", name)
+        whole("epoch_floor", epoch_floor, 0, arguments.NUMBER_MAX)
+        lease_s, timeout_s = arguments.lease_seconds(lease), arguments.wait_seconds(timeout)
+        shown, token = arguments.holder_name(holder), object()
+
+        def campaign(stores: StoreConnections) -> Coroutine[Any, Any, LeaderLease]:
+            scope, observer = stores.scope(self._address), stores.observer(self._address, name)
+            election = Election(scope, name, holder=shown, lease_s=lease_s, observer=observer)
+            return stores.campaign(token, election, epoch_floor, timeout_s)
+
+        won = None
+        try:
+            won = self._runner.run(campaign)
+            yield LeaderTerm(self._runner, token, won)
+        finally:
+            if won is not None:
+                won.end()  # stops the renewals, even if the next call is interrupted
+            with suppress(ClientClosed):
+                self._runner.run(lambda stores: stores.resign(token))
+
+    def leader(self, name: str, *, stale: bool = False) -> LeaderInfo | None:
+        """Returns the last winner of an election; None if there is none, or it has resigned.
+
+        Clocks are not compared. So a leader that died is returned until another is elected, or
+        until this client has seen no renewal for a whole lease. stale: as for `get`.
+        """
+        check_name("election", name)
+        return self._runner.run(
+            lambda stores: stores.observer(self._address, name).read_leader(
+                stores.scope(self._address), stale=stale
+            )
+        )
+
+    def get(self, key: str, *, stale: bool = False) -> RegistryEntry:
+        """Returns a key's latest value and version. For a missing key `exists` is False.
+
+        stale: one voter is enough; the entry was committed once, and may be of any age.
+        """
+        arguments.check_key(key)
+        return self._on_registry(lambda keys: keys.get(key, stale=stale))
+
+    def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
+        """Writes a JSON value of at most 1,000,000 bytes, and returns it with its new version.
+
+        key: 1 to 200 of letters, digits and `_./:@=-`. Raises InvalidInput (invalid-name) for
+        another.
+        if_version: raises Conflict unless the key has this version; 0: unless it is missing.
+
+        Raises InvalidInput (invalid-value) for what would not read back as it is, PayloadTooLarge.
+        """
+        arguments.check_key(key)
+        arguments.check_number("if_version", if_version)
+        return self._on_registry(lambda keys: keys.set(key, value, if_version=if_version))
+
+    def delete(self, key: str, *, if_version: int | None = None) -> bool:
+        """Deletes a key, and returns whether it existed. if_version: as for `set`."""
+        arguments.check_key(key)
+        arguments.check_number("if_version", if_version)
+        return self._on_registry(lambda keys: keys.delete(key, if_version=if_version))
+
+    def update(
+        self, key: str, function: Callable[[Any], Any], *, default: Any = None
+    ) -> RegistryEntry:
+        """Replaces a value by `function(value)` atomically, and returns the new entry.
+
+        The function gets `default` for a missing key. It runs again if another writer was first,
+        so it must have no side effects. Raises Conflict if that goes on for a request's timeout.
+        """
+        if not callable(function):
+            raise InvalidOption(f"{function!r:.60} is no function: use set().", option="function")
+        retries = ConflictRetries(key, self._address.timeout_s)
+        while True:  # here, so that a slow function does not stop the thread that renews leases
+            entry = self.get(key)
+            value = function(entry.value if entry else deepcopy(default))
+            try:
+                return self.set(key, value, if_version=entry.version)
+            except Conflict:
+                sleep(retries.lost())
+
+    def list(self, prefix: str = "") -> list[RegistryEntry]:
+        """Returns the entries whose keys have a prefix, sorted; each is read at its own moment."""
+        if prefix != "":
+            arguments.check_key(prefix)
+        return self._on_registry(lambda keys: keys.list(prefix))
+
+    def watch(
+        self, key: str, *, after: int | None = None, timeout: float | timedelta | None = None
+    ) -> Iterator[RegistryEntry]:
+        """Yields a key's entry, then newer ones, deletions too. It waits through an outage.
+
+        Of changes in quick succession it may yield only the last; a `log` keeps all.
+
+        after: a version that the caller has; only newer ones are yielded.
+        timeout: seconds after which it ends. Default: never.
+        """
+        arguments.check_key(key)
+        arguments.check_number("after", after)
+        return self._watch(key, after, arguments.deadline_after(timeout))
+
+    def _watch(self, key: str, version: int | None, deadline: float) -> Iterator[RegistryEntry]:
+        if version is None:
+            first = self.get(key)
+            version = first.version
+            yield first
+        while (left_s := deadline - clock.monotonic()) > 0:
+            wait = partial(
+                ReplicatedRegistry.wait_for_change, key=key, version=version, timeout_s=left_s
+            )
+            if (entry := self._on_registry(wait)) is not None:
+                version = entry.version
+                yield entry
+
+    def log(self, name: str) -> ConsensusLog:
+        """Returns an ordered log; it is empty until its first append."""
+        return ConsensusLog(self._runner, self._address, check_name("log", name))
+
+    def status(self, *, timeout: float | timedelta = 3.0) -> ConsensusStatus:
+        """Returns the voters, and whether a majority answers within `timeout` seconds."""
+        timeout_s = min(arguments.request_seconds(timeout), self._address.timeout_s)
+        return self._on_store(lambda store: store.status(timeout_s=timeout_s))
+
+    def members(self, *, timeout: float | timedelta = 3.0) -> tuple[VoterStatus, ...]:
+        """Returns the voters, and their states after `timeout` seconds at most, as `status`."""
+        return (self.status(timeout=timeout)).voters
+
+    def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
+        """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
+
+        timeout: in seconds. The command that starts the new member is logged meanwhile.
+        Raises InvalidInput (invalid-url), InvalidOption, and Refused if the store cannot make the
+        change now.
+        After OutcomeUnknown, repeat the call to finish it. Raises InvalidSetting
+        (no-consensus-store) without etcd.
+        """
+        self._change_voters([address], [], timeout)
+
+    def replace_voter(self, old: str, new: str, *, timeout: float | timedelta = 120.0) -> None:
+        """Replaces a voter by one that catches up before it votes. Safe to repeat.
+
+        old, new: HOST:PORT.
+        Timeout and errors are those of `add_voter`, and NotFound if `old` is not a voter.
+        """
+        self._change_voters([new], [old], timeout)
+
+    def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
+        """Removes voters by a decision of the present majority. Safe to repeat.
+
+        Each address is HOST:PORT. Timeout and errors are those of `add_voter`.
+        Raises NotFound for an address that is neither a voter nor in the store's URL.
+        """
+        self._change_voters([], addresses, timeout)
+
+    def _change_voters(
+        self, new: Sequence[str], old: Sequence[str], timeout: float | timedelta
+    ) -> None:
+        if not (new or old) or not all(isinstance(address, str) for address in (*new, *old)):
+            raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
+        add, timeout_s = new[0] if new else None, arguments.request_seconds(timeout)
+        self._on_store(lambda store: store.change_voters(add=add, remove=old, timeout_s=timeout_s))
+
+
+class ConsensusAPI(ConsensusGroup):
+    """The top group of a namespace. It owns the connections, which open on first use."""
+
+    def __init__(self, url: str | None, redis: RedisURL, timeout_s: float = 10.0) -> None:
+        namespace = redis.namespace
+        address = ScopeAddress(url or OWN_REDIS, f"{namespace}/user/", timeout_s)
+        super().__init__(ConsensusRunner(redis), address)
+        self.internal = ConsensusGroup(
+            self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
+        )
+        """The registers of coordq itself, which only etcd keeps; not for applications."""
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus_url, client.engine.address)
+
+    def close(self) -> None:
+        """Resigns all terms and disconnects, also for groups. Calls then raise ClientClosed."""
+        self._runner.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def connect_consensus(
+    url: str | None = None, *, namespace: str | None = None, timeout: float | timedelta = 10.0
+) -> ConsensusAPI:
+    """Returns the API of `client.consensus` without a client. It connects on first use.
+
+    Args:
+        url: The address of etcd, as in `etcd://a,b,c`. The default is COORDQ_CONSENSUS, and
+            without that the Redis that `connect()` would use.
+        namespace: The default is `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main".
+        timeout: Seconds for which a request tries to reach the store.
+
+    Raises:
+        InvalidInput: Code `invalid-url`. The address of etcd or COORDQ_URL is malformed.
+        InvalidInput: Code `invalid-name`. The namespace is not a valid name.
+        InvalidOption: Code `invalid-time`. The timeout is not a positive duration.
+
+    """
+    redis = parse(namespace=namespace)
+    return ConsensusAPI(configured_url(url), redis, arguments.request_seconds(timeout))

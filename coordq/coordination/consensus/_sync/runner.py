@@ -1,0 +1,30 @@
+# Generated from ../runner.py by scripts/generate_sync_client.py: do not edit.
+"""Runs the calls of `client.consensus`, its groups, logs and terms on shared connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from coordq.coordination.consensus.store_connections import StoreConnections
+from coordq.engine.loop_local import LoopLocal
+from coordq.engine.redis_url import RedisURL
+from coordq.engine.sync_loop_runner import LoopRunner
+
+R = TypeVar("R")
+
+
+class ConsensusRunner:
+    """Gives each call the connections of the event loop that it runs on."""
+
+    def __init__(self, redis: RedisURL) -> None:
+        self._loop = LoopRunner()
+        self._connections = LoopLocal(lambda: StoreConnections(redis))
+
+    def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
+        """Returns the result of `work`. Raises ClientClosed."""
+        return self._loop.run(lambda: self._connections.get().run(work))
+
+    def close(self) -> None:
+        """Resigns all terms, and disconnects."""
+        self._loop.close(self._connections.close)

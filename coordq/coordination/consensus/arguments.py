@@ -1,0 +1,83 @@
+"""Checks the arguments of `client.consensus`, before anything is sent."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from math import inf
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.names import KEY_MAX
+from coordq.base.number_validation import whole
+from coordq.errors import InvalidInput, InvalidOption
+from coordq.work.tasks.options import to_seconds
+
+LEASE_MIN_S: Final = 0.1
+LEASE_MAX_S: Final = 3600.0
+NUMBER_MAX: Final = 2**52
+"""The largest version, index or epoch floor; later ones stay exact in Lua and JavaScript."""
+_KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
+
+
+def check_key(key: object) -> None:
+    """Raises InvalidInput (invalid-name) unless `key` can be a key of the registry."""
+    if not isinstance(key, str) or _KEY.match(key) is None:
+        raise InvalidInput(
+            f"key {key!r:.60} is not allowed: use 1 to 200 of letters, digits and '_./:@=-'.",
+            code="invalid-name",
+            kind="key",
+            name=key,
+        )
+
+
+def check_number(option: str, value: object) -> None:
+    """Raises InvalidOption unless `value` is None, a version or an index."""
+    if value is not None:
+        whole(option, value, 0, NUMBER_MAX)
+
+
+def holder_name(holder: object) -> str:
+    """Returns what a leader calls itself; HOST:PID for None. Raises InvalidInput (invalid-name)."""
+    if holder is None:
+        return f"{socket.gethostname()}:{os.getpid()}"
+    if not isinstance(holder, str) or not holder.isprintable() or not 0 < len(holder) <= KEY_MAX:
+        raise InvalidInput(
+            f"holder {holder!r:.60} is not allowed: use 1 to {KEY_MAX} printable characters.",
+            code="invalid-name",
+            kind="holder",
+            name=holder,
+        )
+    return holder
+
+
+def lease_seconds(lease: object) -> float:
+    """Returns the length of a lease. Raises InvalidOption (invalid-time)."""
+    seconds = to_seconds("lease", lease)
+    if not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
+        raise InvalidOption(
+            f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds.",
+            code="invalid-time",
+            option="lease",
+        )
+    return seconds
+
+
+def request_seconds(timeout: object) -> float:
+    """Returns how long a request may take. Raises InvalidOption (invalid-time)."""
+    if seconds := to_seconds("timeout", timeout):
+        return seconds
+    raise InvalidOption(
+        f"timeout={timeout!r}: give more than 0 seconds.", code="invalid-time", option="timeout"
+    )
+
+
+def wait_seconds(timeout: object) -> float:
+    """Returns how long to wait; infinity for None. Raises InvalidOption (invalid-time)."""
+    return inf if timeout is None else to_seconds("timeout", timeout)
+
+
+def deadline_after(timeout: object) -> float:
+    """Returns when a wait ends, by the monotonic clock. Raises InvalidOption (invalid-time)."""
+    return clock.monotonic() + wait_seconds(timeout)

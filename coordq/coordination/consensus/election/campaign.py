@@ -1,0 +1,243 @@
+"""Campaigns, renews and resigns through a store, by the rules of `model.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.election.model import (
+    RENEWALS_PER_LEASE,
+    LeaderInfo,
+    LeaderObservation,
+    next_epoch,
+    valid_until,
+)
+from coordq.coordination.consensus.model import Register
+from coordq.coordination.consensus.prefixed_store import RegisterScope
+from coordq.errors import CoordqError, NoMajority, OutcomeUnknown, WaitTimeout
+
+RETRY_S: Final = 0.02
+REQUEST_MIN_S: Final = 2.0
+"""A request of a campaign gets this long, even if the campaign's timeout is shorter."""
+RESIGN_S: Final = 2.0
+LATE_WINS_MAX: Final = 2
+RENEWAL_OVERDUE_S: Final = 0.05
+"""A candidate asks again when a renewal is this late: the leader may have died in the middle."""
+_log = logging.getLogger("coordq.consensus")
+
+
+class LeaderLease:
+    """The right to lead in one epoch. Any thread may ask it; once invalid, it stays so."""
+
+    def __init__(self, epoch: int, until: float) -> None:
+        self.epoch = epoch
+        self._until = until
+        self._pid = os.getpid()
+        self._has_ended = False
+        self.was_given_up = False
+
+    @property
+    def remaining_s(self) -> float:
+        """For how long nobody else can be elected; 0 after its end, and in a forked process."""
+        left_s = self._until - clock.lease_time()
+        if left_s <= 0 or self._pid != os.getpid():
+            self._has_ended = True
+        return 0.0 if self._has_ended else left_s
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the holder leads now."""
+        return self.remaining_s > 0
+
+    def set_end(self, until: float) -> None:
+        """Moves the end of the lease, unless that has passed."""
+        if self.is_valid:
+            self._until = until
+
+    def end(self) -> None:
+        """Makes the lease invalid before its time."""
+        self.was_given_up = self.was_given_up or self.is_valid
+        self._has_ended = True
+
+
+class LeaderObserver:
+    """Remembers since when an election's register is unchanged, so that short waits add up."""
+
+    def __init__(self, name: str) -> None:
+        self.key = f"leader/{name}"
+        self._latest: LeaderObservation | None = None
+
+    def observe(self, register: Register) -> LeaderObservation:
+        """Notes a state that has just arrived. Raises UnrecognizedData."""
+        leader = LeaderInfo.decode(register, key=self.key)
+        seen = LeaderObservation(leader, register.version, clock.lease_time())
+        self._latest = seen.after(self._latest)
+        return self._latest
+
+    async def read_leader(self, scope: RegisterScope, *, stale: bool) -> LeaderInfo | None:
+        """Returns the last winner, unless it has resigned or is known to have lost its lease."""
+        asked_at = clock.lease_time()
+        register = await scope.read(self.key, stale=stale)
+        if stale:  # an old state says nothing about renewals
+            leader = LeaderInfo.decode(register, key=self.key)
+            return leader if leader.holder else None
+        seen = self.observe(register)
+        return seen.leader if seen.wait_s(asked_at) > 0 else None
+
+
+class Election:
+    """One candidate in one election. It runs one campaign at a time; call `resign` at the end."""
+
+    def __init__(
+        self,
+        scope: RegisterScope,
+        name: str,
+        *,
+        holder: str,
+        lease_s: float,
+        observer: LeaderObserver | None = None,
+    ) -> None:
+        self._scope, self._name, self._holder, self._lease_s = scope, name, holder, lease_s
+        self._observer = observer or LeaderObserver(name)
+        self._key = self._observer.key
+        self._id = os.urandom(12).hex()
+        self._renewal = BackgroundTasks()
+        self._lease: LeaderLease | None = None
+        self._may_hold = False
+        self._late_wins = 0
+
+    async def campaign(
+        self, *, epoch_floor: int = 0, timeout_s: float | None = None
+    ) -> LeaderLease:
+        """Waits until it is elected with an epoch above the floor, then renews in the background.
+
+        A leader that campaigns ends its term, and gets the next epoch without waiting. After
+        `timeout_s` it raises WaitTimeout, or NoMajority if the store is the reason.
+        """
+        await self._end_term()
+        deadline = clock.lease_time() + (inf if timeout_s is None else timeout_s)
+        has_warned = False
+        while True:
+            try:
+                return await self._campaign_until(deadline, epoch_floor)
+            except (NoMajority, OutcomeUnknown) as error:
+                if clock.lease_time() >= deadline:
+                    raise NoMajority(f"Not elected as {self._name!r}: {error}") from error
+                if not has_warned:
+                    _log.warning("the election %r waits for its store: %s", self._name, error)
+                has_warned = True
+            await asyncio.sleep(RETRY_S)
+
+    async def _campaign_until(self, deadline: float, floor: int) -> LeaderLease:
+        def scope() -> RegisterScope:
+            return self._scope.within(max(deadline - clock.lease_time(), REQUEST_MIN_S))
+
+        seen = self._observer.observe(await scope().read(self._key))
+        while True:
+            now = clock.lease_time()
+            if wait_s := seen.wait_s(now, self._id):
+                overdue_s = seen.leader.lease / RENEWALS_PER_LEASE + RENEWAL_OVERDUE_S
+                wait_s = min(wait_s, overdue_s, deadline - now)
+                register = await self._scope.wait_for_change(self._key, seen.version, wait_s)
+            else:
+                epoch = next_epoch(seen.leader.epoch, floor=floor, now_us=clock.now_ms() * 1000)
+                self._may_hold = True
+                won, register = await scope().write(self._key, self._record(epoch), seen.version)
+                lease = LeaderLease(epoch, valid_until(now, self._lease_s))
+                if won and lease.remaining_s > self._lease_s / RENEWALS_PER_LEASE:
+                    self._lease, self._late_wins = lease, 0
+                    self._renewal.start(self._keep_renewing(lease, seen.version + 1))
+                    return lease
+                if won and await self._give_way_if_too_slow(deadline):
+                    register = await scope().read(self._key)
+            if register is not None:
+                seen = self._observer.observe(register)
+            if clock.lease_time() >= deadline:
+                raise WaitTimeout(
+                    f"Not elected as {self._name!r} in time; the last leader seen is "
+                    f"{seen.leader.holder!r}. Try again, or wait longer.",
+                    holder=seen.leader.holder,
+                )
+
+    async def _give_way_if_too_slow(self, deadline: float) -> bool:
+        """Counts a win that was confirmed too late to be renewed; the first is simply repeated.
+
+        More of them would look like renewals, and keep out candidates that are fast enough.
+        """
+        self._late_wins += 1
+        if self._late_wins < LATE_WINS_MAX:
+            return False
+        if self._late_wins == LATE_WINS_MAX:
+            _log.warning(
+                "%r cannot lead %r: the store answers too slowly for a lease of %g s",
+                self._holder,
+                self._name,
+                self._lease_s,
+            )
+        await self.resign()
+        await asyncio.sleep(min(self._lease_s, deadline - clock.lease_time()))
+        return True
+
+    def _record(self, epoch: int) -> bytes:
+        return LeaderInfo(self._holder, epoch, self._lease_s, clock.now_ms(), self._id).encode()
+
+    async def _keep_renewing(self, lease: LeaderLease, version: int) -> None:
+        renew_below_s = self._lease_s * (1 - 1 / RENEWALS_PER_LEASE)
+        reason = "its lease was not renewed in time"
+        while True:
+            await asyncio.sleep(max(lease.remaining_s - renew_below_s, 0))
+            if not lease.is_valid:
+                break
+            try:
+                version = await self._renew(lease, version)
+            except CoordqError as error:
+                reason = str(error)
+                await asyncio.sleep(RETRY_S)
+        if not lease.was_given_up:
+            _log.warning("%r no longer leads %r: %s", self._holder, self._name, reason)
+
+    async def _renew(self, lease: LeaderLease, version: int) -> int:
+        """Tries one renewal, and returns the version for the next."""
+        sent_at = clock.lease_time()
+        scope = self._scope.within(lease.remaining_s)
+        written, register = await scope.write(self._key, self._record(lease.epoch), version)
+        if self._observer.observe(register).leader.candidate_id != self._id:
+            lease.set_end(-inf)
+        elif written:  # otherwise an earlier, unconfirmed renewal took effect, which gives no time
+            lease.set_end(valid_until(sent_at, self._lease_s))
+        return register.version
+
+    async def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+        """Waits until this candidate does not lead; returns False if it still does at the end."""
+        deadline = clock.lease_time() + (inf if timeout_s is None else timeout_s)
+        lease = self._lease
+        while lease is not None and lease.is_valid:
+            if (left_s := deadline - clock.lease_time()) <= 0:
+                return False
+            wait_s = min(left_s, lease.remaining_s)
+            await (self._renewal.wait(wait_s) if self._renewal else asyncio.sleep(wait_s))
+        return True
+
+    async def resign(self) -> None:
+        """Ends the term, and lets the next candidate in. Without a store that one waits a lease."""
+        await self._end_term()
+        if not self._may_hold:
+            return
+        scope = self._scope.within(RESIGN_S)
+        with suppress(CoordqError):
+            register = await scope.read(self._key)
+            while (leader := self._observer.observe(register).leader).candidate_id == self._id:
+                vacant = LeaderInfo(epoch=leader.epoch).encode()
+                _, register = await scope.write(self._key, vacant, register.version)
+        self._may_hold = False
+
+    async def _end_term(self) -> None:
+        if self._lease is not None:
+            self._lease.end()
+        await self._renewal.close()

@@ -1,0 +1,281 @@
+"""Finds a member of etcd that answers: failover, timeouts, login, and the identity of members."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from typing import Final, TypeVar
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.etcd.gateway import (
+    IDLE_CONNECTIONS_MAX,
+    EtcdHTTP,
+    EtcdJSON,
+    EtcdRequestFailed,
+)
+from coordq.coordination.consensus.etcd.version import grade_etcd_version
+from coordq.coordination.consensus.store_url import StoreURL, parse_address
+from coordq.errors import NoMajority, StoreAccessDenied, UnsafeServer, suppress_errors
+
+T = TypeVar("T")
+REQUEST_TIMEOUT_MIN_S: Final = 0.2
+REQUEST_TIMEOUT_MAX_S: Final = 5.0
+KEEP_TIMEOUT_S: Final = 1.0
+SKIP_SILENT_S: Final = 2.0
+"""A silent member is skipped for this long: asking it costs a timeout, and lengthens the next."""
+LOGIN_TIMEOUT_S: Final = 2.0
+"""Added for a login, for which etcd computes a slow hash."""
+RETRY_PAUSE_S: Final = 0.1
+REFRESH_S: Final = 30.0
+NO_ANSWER: Final = "no answer in time"
+OTHER_CLUSTER: Final = "it belongs to another etcd cluster"
+
+
+class RequestTimeout:
+    """Four times the measured round trip, and longer for as long as requests time out.
+
+    Any call that succeeds ends the backoff: a waiting candidate commits nothing between outages.
+    """
+
+    def __init__(self) -> None:
+        self.measured_s = REQUEST_TIMEOUT_MIN_S
+        self._backoff_s = self._backoff_until = 0.0
+
+    def seconds(self, *, now: float) -> float:
+        """Returns the timeout of the next request."""
+        return max(self.measured_s, self._backoff_s if now < self._backoff_until else 0)
+
+    def record_expiry(self, timeout_s: float, *, now: float) -> None:
+        """Lengthens the timeout after a request that had `timeout_s`."""
+        self._backoff_s = min(max(self.seconds(now=now), 1.25 * timeout_s), REQUEST_TIMEOUT_MAX_S)
+        self._backoff_until = inf
+
+    def end_backoff(self, *, now: float) -> None:
+        """Leaves a slower call, which has just timed out, the time to repeat its request."""
+        self._backoff_until = min(self._backoff_until, now + KEEP_TIMEOUT_S)
+
+    def record_reply(self, round_trip_s: float, *, is_commit: bool) -> None:
+        """Only a commit shortens the timeout: other requests do not wait for a majority."""
+        mean_s = 0.8 * self.measured_s + 0.2 * 4 * round_trip_s
+        floor_s = REQUEST_TIMEOUT_MIN_S if is_commit else self.measured_s
+        self.measured_s = min(max(mean_s, floor_s), REQUEST_TIMEOUT_MAX_S)
+
+
+class EtcdEndpoints:
+    """Stays with one member until it fails, and then takes the next.
+
+    The addresses of the URL come first, then those that other members advertise.
+    """
+
+    def __init__(self, url: StoreURL) -> None:
+        self.url = url
+        self.http = EtcdHTTP(url)
+        self.addresses = url.addresses
+        self.current = url.addresses[0]
+        self.member_ids: dict[str, str] = {}
+        """Who answered last at each address of the URL."""
+        self.cluster_id = ""
+        self.request_timeout = RequestTimeout()
+        self._url_checked = False
+        self._skip_until: dict[str, float] = {}
+        self._refresh_at = 0.0
+        self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
+        self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
+        """Without a limit, a burst of calls would time out and be repeated."""
+
+    async def run(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+        """Calls `attempt(address)` until it succeeds. Raises NoMajority after `timeout_s`."""
+        failures: dict[str, EtcdRequestFailed] = {}
+        deadline, attempts = clock.monotonic() + timeout_s, 0
+        while (left_s := deadline - clock.monotonic()) > 0:
+            address = self.current
+            try:
+                async with asyncio.timeout(left_s), self._attempt_slots:
+                    async with self._url_lock:
+                        await self._check_url(left_s / 2)
+                    address = self.current
+                    await self._refresh(address)
+                    result = await attempt(address)
+                    self.request_timeout.end_backoff(now=clock.monotonic())
+                    return result
+            except EtcdRequestFailed as failure:
+                failures[address] = failure
+            except TimeoutError:
+                failures.setdefault(address, EtcdRequestFailed(NO_ANSWER))
+            self.fail_over(address)
+            self._raise_tls_error(failures)
+            attempts += 1
+            if attempts % len(self.addresses) == 0:
+                pause_s = RETRY_PAUSE_S * random.uniform(0.5, 1)
+                await asyncio.sleep(min(pause_s, deadline - clock.monotonic()))
+        reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
+        raise NoMajority(
+            f"No majority of {self.url} answered within {timeout_s:.3g} s ({reasons}). "
+            "See `coordq consensus status`.",
+            url=self.url.shown,
+        )
+
+    async def run_on_any(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+        """As `run`, for a read that one member can answer: if it is slow, all members are asked.
+
+        On a minority, failing calls keep moving `current` to members that are cut off.
+        """
+
+        async def ask(address: str) -> T:
+            while True:
+                await asyncio.sleep(min(REQUEST_TIMEOUT_MIN_S, timeout_s / 2))
+                if self._url_checked:
+                    with suppress(EtcdRequestFailed):
+                        async with self._attempt_slots:
+                            await self._check_member(address)
+                            return await attempt(address)
+
+        calls = (self.run(attempt, timeout_s=timeout_s), *map(ask, self.addresses))
+        tasks = [BackgroundTasks.start_awaited(call) for call in calls]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def fail_over(self, failed: str) -> None:
+        """Takes the next member that is not silent, unless a concurrent call has done so."""
+        if self.current == failed:
+            position = self.addresses.index(failed) + 1 if failed in self.addresses else 0
+            in_turn = self.addresses[position:] + self.addresses[:position]
+            now = clock.monotonic()
+            self._skip_until = {one: end for one, end in self._skip_until.items() if end > now}
+            self.current = next((one for one in in_turn if one not in self._skip_until), in_turn[0])
+            self._refresh_at = 0.0
+
+    def _raise_tls_error(self, failures: dict[str, EtcdRequestFailed]) -> None:
+        """One bad certificate is the outage of one member; if all are bad, waiting is useless."""
+        if all(one in failures and failures[one].is_tls_error for one in self.addresses):
+            raise StoreAccessDenied(
+                f"TLS with {self.url} failed: {failures[self.addresses[0]]}. Check the scheme, "
+                "ssl_ca_certs, ssl_certfile and ssl_keyfile in the URL."
+            )
+
+    async def call(
+        self,
+        address: str,
+        path: str,
+        body: EtcdJSON,
+        *,
+        needs_leader: bool = False,
+        extra_s: float = 0.0,
+    ) -> EtcdJSON:
+        """Sends a request to one member, and logs in if that is needed. extra_s: more time."""
+        token = self.http.token
+        try:
+            return await self._send(address, path, body, needs_leader=needs_leader, extra_s=extra_s)
+        except EtcdRequestFailed as failure:
+            if not failure.needs_login:
+                raise
+        async with self._login_lock:
+            if self.http.token in {token, ""}:
+                await self._log_in(address)
+        return await self._send(address, path, body, needs_leader=needs_leader, extra_s=extra_s)
+
+    async def _log_in(self, address: str) -> None:
+        if not self.url.password:
+            raise StoreAccessDenied(f"{self.url} needs a login. Add USER:PASSWORD@ to the URL.")
+        self.http.token = ""  # etcd refuses a login that comes with an expired token
+        login = {"name": self.url.username, "password": self.url.password}
+        reply = await self._send(
+            address, "/v3/auth/authenticate", login, needs_leader=True, extra_s=LOGIN_TIMEOUT_S
+        )
+        self.http.token = reply.get("token", "")
+
+    async def _send(
+        self,
+        address: str,
+        path: str,
+        body: EtcdJSON | None,
+        *,
+        needs_leader: bool = False,
+        extra_s: float = 0.0,
+    ) -> EtcdJSON:
+        began = clock.monotonic()
+        timeout_s = self.request_timeout.seconds(now=began)
+        try:
+            async with asyncio.timeout(timeout_s + extra_s):
+                reply = await self.http.request(address, path, body, needs_leader=needs_leader)
+        except TimeoutError:
+            self.request_timeout.record_expiry(timeout_s, now=clock.monotonic())
+            if not needs_leader:  # so it is the member that is silent, not its cluster
+                self._skip_until[address] = clock.monotonic() + SKIP_SILENT_S
+            raise EtcdRequestFailed(NO_ANSWER) from None
+        self.request_timeout.record_reply(clock.monotonic() - began, is_commit=path == "/v3/kv/txn")
+        if body is not None:
+            self.check_cluster(reply)
+        return reply
+
+    def check_cluster(self, reply: EtcdJSON) -> None:
+        """Rejects a reply that is not from the cluster that answered first."""
+        header = reply.get("header")
+        if not isinstance(header, dict) or "cluster_id" not in header:
+            raise EtcdRequestFailed("it is not etcd")
+        self.cluster_id = self.cluster_id or header["cluster_id"]
+        if header["cluster_id"] != self.cluster_id:
+            raise EtcdRequestFailed(OTHER_CLUSTER)
+
+    async def _check_url(self, timeout_s: float) -> None:
+        """Asks all members once: clients of a URL with two clusters could elect two leaders."""
+        if self._url_checked:
+            return
+
+        async def check(address: str) -> None:
+            async with asyncio.timeout(timeout_s):
+                await self._check_member(address)
+
+        given = self.url.addresses
+        results = await asyncio.gather(*map(check, given), return_exceptions=True)
+        for address, result in zip(given, results, strict=True):
+            if str(result) == OTHER_CLUSTER:
+                raise UnsafeServer(
+                    f"{self.url} names members of different etcd clusters, one of them at "
+                    f"{address}. Name the members of one cluster."
+                )
+            if result and not isinstance(result, EtcdRequestFailed | TimeoutError):
+                raise result
+        if None in results:
+            self._url_checked, self.current = True, given[results.index(None)]
+
+    async def _refresh(self, address: str) -> None:
+        if clock.monotonic() >= self._refresh_at:
+            await self._check_member(address)
+            if address == self.current:
+                self._refresh_at = clock.monotonic() + REFRESH_S
+
+    async def _check_member(self, address: str) -> None:
+        reply = await self._send(address, "/version", None)
+        level, message = grade_etcd_version(str(reply.get("etcdserver")))
+        if level == "refuse":
+            raise UnsafeServer(f"{address}: {message}", address=address)
+        await self.list_members(address)
+
+    async def list_members(self, address: str) -> list[EtcdJSON]:
+        """Returns the members as one of them knows them, and learns their addresses."""
+        reply = await self.call(address, "/v3/cluster/member/list", {})
+        if address in self.url.addresses:
+            self.member_ids[address] = reply["header"].get("member_id", "")
+        members: list[EtcdJSON] = reply.get("members", [])
+        voters = [self.addresses_of(one) for one in members if not one.get("isLearner")]
+        learned = [addresses[0] for addresses in voters if addresses]
+        self.addresses = tuple(dict.fromkeys([*self.url.addresses, *learned]))
+        return members
+
+    def addresses_of(self, member: EtcdJSON) -> list[str]:
+        """Returns the client addresses of a member, the best first; none if it never started."""
+        found = [address for address, known in self.member_ids.items() if known == member["ID"]]
+        for url in member.get("clientURLs", []):
+            with suppress_errors("invalid-url"):  # such as a Unix socket
+                found.append(parse_address(url.partition("://")[2]))
+        return sorted(found, key=lambda address: address not in self.url.addresses)

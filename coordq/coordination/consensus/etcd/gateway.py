@@ -1,0 +1,136 @@
+"""Sends single requests to the JSON gateway of etcd members, and translates their errors."""
+
+from __future__ import annotations
+
+import ssl
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import httpx
+
+from coordq.base.json_fields import read_json
+from coordq.coordination.consensus.store_url import StoreURL
+from coordq.errors import CoordqError, PayloadTooLarge, StoreAccessDenied, StoreFull, UnsafeServer
+
+EtcdJSON = dict[str, Any]
+"""A request or reply. 64-bit numbers are text, bytes are base64, and what is zero is left out."""
+IDLE_CONNECTIONS_MAX: Final = 32
+_LOGIN_NEEDED: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
+_WITHOUT_EFFECT: Final = ("etcdserver: no leader", "not supported for learner", *_LOGIN_NEEDED)
+_FINAL_ERRORS: Final[dict[str, tuple[type[CoordqError], str]]] = {
+    "database space exceeded": (
+        StoreFull,
+        (
+            "It keeps every old version unless it runs with --auto-compaction-retention=1h. Run "
+            "`etcdctl compact`, `etcdctl defrag` and `etcdctl alarm disarm`, or raise "
+            "--quota-backend-bytes. Then read back what you wrote: etcd may have applied it."
+        ),
+    ),
+    "corrupt cluster": (UnsafeServer, "Replace the member that `etcdctl alarm list` names."),
+    "request is too large": (PayloadTooLarge, "Raise its --max-request-bytes to 1572864."),
+    "message larger than max": (PayloadTooLarge, "Raise its --max-request-bytes to 1572864."),
+    "authentication failed": (StoreAccessDenied, "Check the user and the password in the URL."),
+    "etcdserver: permission denied": (
+        StoreAccessDenied,
+        "The user needs readwrite on the prefix coordq/, and the role root to change voters.",
+    ),
+    "CommonName of client": (
+        StoreAccessDenied,
+        "Use a client certificate without a common name, and USER:PASSWORD@ in the URL.",
+    ),
+}
+
+
+class EtcdRequestFailed(Exception):
+    """A request failed at one member; it may succeed at another one, or later."""
+
+    def __init__(self, reason: str, *, sent: bool = True) -> None:
+        super().__init__(reason)
+        self.needs_login = any(text in reason for text in _LOGIN_NEEDED)
+        self.is_tls_error = "[SSL" in reason and "EOF" not in reason
+        self.may_take_effect = sent and not any(text in reason for text in _WITHOUT_EFFECT)
+
+
+class EtcdHTTP:
+    """Keeps connections to members. It uses no proxy, follows no redirect and has no timeout.
+
+    Each request has a transport to itself, which is closed after any failure: the shared pool of
+    httpx can leak the connection of a cancelled request, and is slow with many watches. A transport
+    serves one address only, so it holds one connection: httpx closes several one after the other,
+    and forgets the rest if it is cancelled meanwhile.
+    """
+
+    def __init__(self, url: StoreURL) -> None:
+        self.token = ""
+        self.scheme = "https" if url.tls else "http"
+        self._tls = url.ssl_context() if url.tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._idle: defaultdict[str, list[httpx.AsyncHTTPTransport]] = defaultdict(list)
+        self._closed = False
+
+    async def request(
+        self, address: str, path: str, body: EtcdJSON | None, *, needs_leader: bool = False
+    ) -> EtcdJSON:
+        """Returns the reply to a POST, or without a body to a GET."""
+        async with self.stream(address, path, body, needs_leader=needs_leader) as response:
+            return parse_reply(address, await response.aread(), response.status_code)
+
+    @asynccontextmanager
+    async def stream(
+        self, address: str, path: str, body: EtcdJSON | None, *, needs_leader: bool
+    ) -> AsyncIterator[httpx.Response]:
+        """Gives the unread response. needs_leader: a member without one refuses at once."""
+        headers = {"Grpc-Metadata-Hasleader": "true"} if needs_leader else {}
+        if self.token:
+            headers["Authorization"] = self.token
+        method, url = "GET" if body is None else "POST", f"{self.scheme}://{address}{path}"
+        idle = self._idle[address]
+        transport = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=self._tls)
+        reusable, sockets = False, []
+
+        async def trace(event: str, facts: dict[str, Any]) -> None:
+            if event == "connection.connect_tcp.complete":
+                sockets.append(facts["return_value"])
+
+        try:
+            request = httpx.Request(method, url, json=body, headers=headers)
+            request.extensions["trace"] = trace
+            response = await transport.handle_async_request(request)
+            yield response
+            reusable = response.is_closed and len(idle) < IDLE_CONNECTIONS_MAX
+        except (httpx.HTTPError, OSError) as error:
+            sent = not isinstance(error, httpx.ConnectError)
+            raise EtcdRequestFailed(str(error) or "the connection broke", sent=sent) from None
+        finally:
+            if reusable and not self._closed:
+                idle.append(transport)
+            else:
+                # httpx leaves the socket of a cancelled TLS handshake open
+                for opened in (transport, *sockets):
+                    await opened.aclose()
+
+    async def close(self) -> None:
+        """Closes the idle connections now, and the others when their requests end."""
+        self._closed = True
+        for idle in list(self._idle.values()):
+            while idle:
+                await idle.pop().aclose()
+
+
+def parse_reply(address: str, text: bytes | str, status: int) -> EtcdJSON:
+    """Returns a reply. Raises EtcdRequestFailed, or a CoordqError if no other member can help."""
+    try:
+        reply = read_json(text)
+    except ValueError:
+        reply = None
+    if not isinstance(reply, dict):
+        reason = f"HTTP {status} {text[:120]!r}, not a reply of etcd's --enable-grpc-gateway"
+    elif status == httpx.codes.OK and "error" not in reply:
+        return reply
+    else:
+        reason = str(reply.get("message") or reply.get("error"))[:300]
+    for sign, (error, advice) in _FINAL_ERRORS.items():
+        if sign in reason:
+            raise error(f"etcd at {address} refuses: {reason}. {advice}", address=address)
+    raise EtcdRequestFailed(reason)

@@ -1,0 +1,292 @@
+"""Shows and changes the members of etcd: one at a time, and a new one as a learner first."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final, TypeVar
+
+from coordq.base import clock
+from coordq.coordination.consensus.etcd.endpoints import NO_ANSWER, OTHER_CLUSTER, EtcdEndpoints
+from coordq.coordination.consensus.etcd.gateway import EtcdJSON, EtcdRequestFailed
+from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
+from coordq.coordination.consensus.store_url import parse_address
+from coordq.errors import (
+    InvalidInput,
+    InvalidOption,
+    NoMajority,
+    NotFound,
+    OutcomeUnknown,
+    Refused,
+    StoreAccessDenied,
+    StoreFull,
+    UnsafeServer,
+)
+
+T = TypeVar("T")
+POLL_S: Final = 0.2
+PROBE_S: Final = 2.0
+_UNHEALTHY: Final = "unhealthy cluster"
+_REFUSALS: Final = {
+    _UNHEALTHY: "etcd wants its members connected for 5 s; remove those that are lost first",
+    "not enough started members": "too few running members would be left; start the others",
+    "too many learner": "etcd has another learner; finish adding it, or remove it",
+    "in sync with leader": "the new member has not caught up; see its log",
+}
+_log = logging.getLogger("coordq.consensus")
+
+
+@dataclass(slots=True)
+class _MemberChange:
+    """What is wanted, and how far it has got."""
+
+    old: list[str]
+    new: str = ""
+    peer_url: str = ""
+    sent: bool = False
+    """Whether a request may have changed the members."""
+    waits_for: str = ""
+    start_command: str = ""
+
+
+class EtcdMembers:
+    """Derives each step of a change from the present members, so that anybody can resume it.
+
+    barrier: returns when the member at an address has applied all that was committed before.
+    """
+
+    def __init__(
+        self, endpoints: EtcdEndpoints, *, barrier: Callable[[str], Awaitable[object]]
+    ) -> None:
+        self._endpoints = endpoints
+        self._barrier = barrier
+
+    async def status(self, timeout_s: float) -> ConsensusStatus:
+        """Asks all known addresses, and then the members that these name."""
+        endpoints, probe_s = self._endpoints, min(timeout_s / 2, PROBE_S)
+        views: list[tuple[bool, list[EtcdJSON]]] = []
+        probe = partial(self._probe, views=views, timeout_s=probe_s)
+        found = {one.address: one for one in await asyncio.gather(*map(probe, endpoints.addresses))}
+        _, members = max(views, key=lambda view: view[0], default=(False, []))
+        listed = [(self._addresses(member)[0], member) for member in members]
+        others = {address for address, _ in listed} - set(found)
+        found |= {one.address: one for one in await asyncio.gather(*map(probe, others))}
+        voters = []
+        for address, member in sorted(listed, key=lambda pair: list(found).index(pair[0])):
+            voter = replace(found[address], id=f"{int(member['ID']):x}")
+            if member.get("isLearner"):
+                voter = replace(voter, state="catching-up", problem="")
+            voters.append(voter)
+        voters = voters or list(found.values())
+        voting = [one.address for one in voters if one.state != "catching-up"]
+        voters += [
+            v for v in found.values() if v.state == "wrong-identity" and v.address not in voting
+        ]
+        return ConsensusStatus(
+            "etcd",
+            endpoints.url.with_addresses(voting).shown,
+            tuple(voters),
+            quorum=len(voting) // 2 + 1,
+            has_majority=any(fresh for fresh, _ in views),
+        )
+
+    async def _probe(
+        self, address: str, *, views: list[tuple[bool, list[EtcdJSON]]], timeout_s: float
+    ) -> VoterStatus:
+        """Asks one member. Adds its lists of members to `views`: True if a majority stood by."""
+        endpoints, voter = self._endpoints, VoterStatus(address, "", "unreachable")
+        try:
+            async with asyncio.timeout(timeout_s):
+                began = clock.monotonic()
+                reply = await endpoints.http.request(address, "/version", None)
+                took_ms = 1000 * (clock.monotonic() - began)
+                voter = replace(voter, version=reply.get("etcdserver", ""), round_trip_ms=took_ms)
+                views.append((False, await _until_answered(endpoints.list_members, address)))
+                is_leader, problem = await _until_answered(self._own_status, address)
+                voter = replace(voter, state="voting", is_leader=is_leader, problem=problem)
+                views.append((True, await _until_answered(self._fresh_members, address)))
+        except (StoreFull, UnsafeServer) as error:
+            return replace(voter, problem=error.message)
+        except (EtcdRequestFailed, TimeoutError) as failure:
+            state = "wrong-identity" if str(failure) == OTHER_CLUSTER else voter.state
+            return replace(voter, state=state, problem=f"{address}: {str(failure) or NO_ANSWER}.")
+        return voter
+
+    async def _own_status(self, address: str) -> tuple[bool, str]:
+        """Returns whether a member leads, and its alarms."""
+        with suppress(StoreAccessDenied):  # some versions tell only root
+            reply = await self._endpoints.call(address, "/v3/maintenance/status", {})
+            alarms = ", ".join(text.strip() for text in reply.get("errors", []) if "alarm" in text)
+            problem = alarms and f"etcd takes no writes: {alarms}. See `etcdctl alarm list`."
+            return reply.get("leader") == reply["header"]["member_id"], problem
+        return False, ""
+
+    async def _fresh_members(self, address: str) -> list[EtcdJSON]:
+        await self._barrier(address)
+        return await self._endpoints.list_members(address)
+
+    def _addresses(self, member: EtcdJSON) -> list[str]:
+        """A member that never started has only a peer URL, from which its address is derived."""
+        peer = member["peerURLs"][0].partition("://")[2]
+        return self._endpoints.addresses_of(member) or [_shift_port(peer, -1)]
+
+    async def change(self, *, add: str | None, remove: Sequence[str], timeout_s: float) -> None:
+        """Adds `HOST:PORT` or `HOST:PORT=PEER_URL`, and removes others.
+
+        Logs the command that starts the new member, and waits for it. Raises Refused when the
+        time is over; the same call goes on from there.
+        """
+        change = _MemberChange([parse_address(address) for address in remove])
+        if add is not None:
+            change.new, change.peer_url = _parse_new_member(add, self._endpoints.http.scheme)
+        if change.new in change.old:
+            raise InvalidOption(f"{change.new} cannot replace itself. Remove it, and then add it.")
+        deadline, step = clock.monotonic() + timeout_s, partial(self._step, change)
+        try:
+            while not await self._endpoints.run(step, timeout_s=deadline - clock.monotonic()):
+                if change.waits_for:
+                    await asyncio.sleep(POLL_S)
+        except NoMajority as error:
+            unfinished = "The change of voters is not finished; repeat it to go on."
+            if change.waits_for:
+                raise Refused(
+                    f"{unfinished} It waits because {change.waits_for}",
+                    start_command=change.start_command,
+                ) from None
+            if change.sent:
+                raise OutcomeUnknown(f"{unfinished} {error}") from None
+            raise
+
+    async def _step(self, change: _MemberChange, address: str) -> bool:
+        """Takes the next step; returns True if none is left."""
+        members = await self._fresh_members(address)
+        old = [one for one in members if set(self._addresses(one)) & set(change.old)]
+        new = [
+            one
+            for one in members
+            if change.peer_url in one["peerURLs"] or change.new in self._addresses(one)
+        ]
+        if any(one in old for one in new):
+            raise InvalidOption(f"{change.new} needs another peer URL than the member it replaces.")
+        if not (change.new or change.sent):
+            self._check_known(change.old, members)
+        if change.new and not new:
+            await self._add_learner(change, address, old)
+        elif new and not new[0].get("name"):
+            self._ask_to_start(change, new[0], members)
+        elif new and new[0].get("isLearner"):
+            await self._request(change, address, "promote", {"ID": new[0]["ID"]})
+        elif old:
+            if all(one in old or one.get("isLearner") for one in members):
+                raise InvalidOption("That would remove all voters. Add others first.")
+            await self._remove_one(change, address, old)
+        else:
+            return True
+        return False
+
+    def _check_known(self, addresses: list[str], members: list[EtcdJSON]) -> None:
+        """Raises NotFound, except for an address of the URL: it may be removed already."""
+        known = set(self._endpoints.url.addresses).union(*map(self._addresses, members))
+        if unknown := sorted(set(addresses) - known):
+            raise NotFound(
+                f"{unknown[0]} is not a voter; see `coordq consensus status`. If it was removed "
+                "already, leave it out."
+            )
+
+    async def _add_learner(self, change: _MemberChange, address: str, old: list[EtcdJSON]) -> None:
+        # one that the URL names may have been removed by an earlier, interrupted call
+        if not (old or change.sent or set(change.old) <= set(self._endpoints.url.addresses)):
+            raise NotFound(
+                f"{change.old[0]} is not a voter; see `coordq consensus status`. If it was "
+                f"removed already, only add {change.new}."
+            )
+        learner = {"peerURLs": [change.peer_url], "isLearner": True}
+        refusal = await self._request(change, address, "add", learner)
+        if refusal == _UNHEALTHY and old:
+            voter = await self._probe(change.old[0], views=[], timeout_s=PROBE_S)
+            if voter.state != "voting":  # etcd adds nobody while a member is lost
+                await self._remove_one(change, address, old)
+
+    async def _remove_one(self, change: _MemberChange, address: str, old: list[EtcdJSON]) -> None:
+        """Tries each: etcd refuses to remove a running member that the majority still needs."""
+        for member in old:
+            if not await self._request(change, address, "remove", {"ID": member["ID"]}):
+                return
+
+    async def _request(self, change: _MemberChange, address: str, verb: str, body: EtcdJSON) -> str:
+        """Sends one change. Returns "" if it is committed, else a key of _REFUSALS."""
+        change.sent = True
+        try:
+            await self._endpoints.call(address, f"/v3/cluster/member/{verb}", body)
+        except EtcdRequestFailed as failure:
+            for refusal, reason in _REFUSALS.items():
+                if refusal in str(failure):
+                    change.waits_for = f"{reason}."
+                    return refusal
+            raise
+        change.waits_for = ""
+        return ""
+
+    def _ask_to_start(self, change: _MemberChange, new: EtcdJSON, members: list[EtcdJSON]) -> None:
+        scheme, peer_url = self._endpoints.http.scheme, new["peerURLs"][0]
+        names = {one["ID"]: one.get("name") or f"member-{int(one['ID']):x}" for one in members}
+        peers = [f"{names[one['ID']]}={url}" for one in members for url in one["peerURLs"]]
+        options = {
+            "name": names[new["ID"]],
+            "initial-cluster-state": "existing",
+            "initial-cluster": ",".join(peers),
+            "initial-advertise-peer-urls": peer_url,
+            "listen-peer-urls": _listen_url(peer_url),
+            "advertise-client-urls": f"{scheme}://{change.new}",
+            "listen-client-urls": _listen_url(f"{scheme}://{change.new}"),
+            "pre-vote": "true",
+            "auto-compaction-retention": "1h",
+        }
+        command = shlex.join(["etcd", *(f"--{name}={value}" for name, value in options.items())])
+        change.waits_for = (
+            f"{change.new} has not started. Start it with an empty data directory, and the TLS and "
+            f"timing options of the other members: {command}"
+        )
+        if command != change.start_command:
+            change.start_command = command
+            _log.warning("The learner %s", change.waits_for)
+
+
+async def _until_answered(ask: Callable[[str], Awaitable[T]], address: str) -> T:
+    """Repeats a request that timed out: a slow member is not an unreachable one."""
+    while True:
+        try:
+            return await ask(address)
+        except EtcdRequestFailed as failure:
+            if str(failure) != NO_ANSWER:
+                raise
+
+
+def _parse_new_member(text: str, scheme: str) -> tuple[str, str]:
+    """Returns client address and peer URL; by default that has the next port, as 2379 and 2380."""
+    given, separator, peer_url = text.partition("=")
+    address = parse_address(given)
+    if not separator:
+        peer_url = f"{scheme}://{_shift_port(address, 1)}"
+    match = re.fullmatch(r"(https?://)(.+:\d+)", peer_url)
+    if match is None:
+        raise InvalidInput(
+            f"Write the peer URL of {address} as in {address}=https://HOST:2380.",
+            code="invalid-url",
+        )
+    return address, match[1] + parse_address(match[2])
+
+
+def _shift_port(address: str, by: int) -> str:
+    return re.sub(r"\d+$", lambda port: str(int(port[0]) + by), address)
+
+
+def _listen_url(url: str) -> str:
+    """Replaces a host name, because etcd listens only on IP addresses and localhost."""
+    return re.sub(r"//(?!\[|[\d.]+:|localhost:)[^:]+", "//0.0.0.0", url)

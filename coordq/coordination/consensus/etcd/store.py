@@ -1,0 +1,260 @@
+"""Registers in etcd 3.4 to 3.6, through its JSON gateway. A register is one key below `coordq/`."""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.etcd.endpoints import RETRY_PAUSE_S, EtcdEndpoints
+from coordq.coordination.consensus.etcd.gateway import EtcdJSON, EtcdRequestFailed, parse_reply
+from coordq.coordination.consensus.etcd.members import EtcdMembers
+from coordq.coordination.consensus.model import (
+    KEPT_WRITE_IDS,
+    ConsensusStatus,
+    Register,
+    RegisterWrite,
+    WriteResult,
+    check_value_size,
+    outcome_unknown,
+)
+from coordq.coordination.consensus.store_url import StoreURL
+from coordq.errors import CoordqError, NoMajority, StoreFull
+
+PREFIX: Final = b"coordq/"
+PAGE_KEYS: Final = 1000
+REMEMBERED_MAX: Final = 4096
+SLOW_WRITE_BYTES_PER_S: Final = 256 * 1024
+"""A large write gets more time before it is sent again: each copy goes into the Raft log."""
+WATCH_S: Final = 30.0
+"""A silent watch is renewed after this time, because its connection may be lost."""
+WATCH_CHECK_S: Final = 1.0
+"""A member that serves watches is asked this often, because it may have stopped."""
+WATCHER_READS_AT_ONCE: Final = 4
+"""Watchers wait their turn, so that a write does not queue behind hundreds of them."""
+
+
+class _StoredRegister(NamedTuple):
+    register: Register
+    revision: int
+    """The key's mod_revision; 0 if it does not exist."""
+
+
+class EtcdStore:
+    """A `ConsensusStoreProtocol`. Calls also raise StoreAccessDenied, StoreFull, UnsafeServer."""
+
+    def __init__(self, url: StoreURL) -> None:
+        self._endpoints = EtcdEndpoints(url)
+        self._members = EtcdMembers(self._endpoints, barrier=partial(self._read_fresh, ""))
+        self._last_seen: dict[str, _StoredRegister] = {}
+        """Without values. It saves a write the read of the write ids; etcd checks it."""
+        self._watcher_reads = asyncio.Semaphore(WATCHER_READS_AT_ONCE)
+        self._member_checks: dict[str, tuple[float, bool]] = {}
+        """By address: when to ask again, and whether the member had a leader."""
+
+    async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
+        read = self._read_stale if stale else self._read_fresh
+        run = self._endpoints.run_on_any if stale else self._endpoints.run
+        reply = await run(partial(read, key), timeout_s=timeout_s)
+        return self._decode(key, reply).register
+
+    async def _read_stale(self, key: str, address: str) -> EtcdJSON:
+        request = {"key": _encode_key(key), "serializable": True}
+        return await self._endpoints.call(address, "/v3/kv/range", request)
+
+    async def _read_fresh(self, key: str, address: str) -> EtcdJSON:
+        return await self._range_through_log({"key": _encode_key(key)}, address)
+
+    async def _range_through_log(self, request: EtcdJSON, address: str) -> EtcdJSON:
+        """Reads in a transaction that etcd takes for a write, and so orders in its Raft log.
+
+        Its ordinary linearizable reads can be stale before 3.4.42, 3.5.28 and 3.6.9. Without a
+        comparison, the failure branch never runs.
+        """
+        transaction = {
+            "success": [{"request_range": request}],
+            "failure": [{"request_delete_range": {"key": _encode_key("")}}],
+        }
+        reply = await self._endpoints.call(address, "/v3/kv/txn", transaction, needs_leader=True)
+        return dict(reply["responses"][0]["response_range"])
+
+    def _decode(self, key: str, reply: EtcdJSON) -> _StoredRegister:
+        (pair,) = reply.get("kvs") or [{}]
+        register = Register.decode(b64decode(pair.get("value", "")), key=PREFIX.decode() + key)
+        return self._seen(key, register, int(pair.get("mod_revision", 0)))
+
+    def _seen(self, key: str, register: Register, revision: int) -> _StoredRegister:
+        self._last_seen.pop(key, None)
+        self._last_seen[key] = _StoredRegister(replace(register, value=None), revision)
+        if len(self._last_seen) > REMEMBERED_MAX:
+            del self._last_seen[next(iter(self._last_seen))]
+        return _StoredRegister(register, revision)
+
+    async def compare_and_set(
+        self, key: str, write: RegisterWrite, *, timeout_s: float
+    ) -> WriteResult:
+        check_value_size(key, write)
+        sent: list[str] = []
+        try:
+            attempt = partial(self._write, key, write, sent)
+            register = await self._endpoints.run(attempt, timeout_s=timeout_s)
+        except StoreFull:
+            raise  # it says what to do, and that the write may have been applied
+        except CoordqError as error:
+            if not sent:
+                raise
+            raise outcome_unknown(key, error.message) from None
+        outcome = write.outcome(register)
+        if outcome == "unknown" and sent:
+            raise outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
+        return WriteResult(outcome == "written", register)
+
+    async def _write(
+        self, key: str, write: RegisterWrite, sent: list[str], address: str
+    ) -> Register:
+        """Returns the register after the write. Adds to `sent` who got it and did not reply."""
+        stored = self._last_seen.get(key, _StoredRegister(Register(), 0))
+        if stored.register.version != write.if_version:
+            stored = self._decode(key, await self._read_fresh(key, address))
+        while stored.register.version == write.if_version:
+            sent.append(address)
+            try:
+                stored = await self._put(key, write.apply(stored.register), stored, address)
+            except EtcdRequestFailed as failure:
+                if not failure.may_take_effect:
+                    sent.pop()
+                raise
+            except CoordqError:
+                sent.pop()
+                raise
+            sent.pop()
+        return stored.register
+
+    async def _put(
+        self, key: str, new: Register, expected: _StoredRegister, address: str
+    ) -> _StoredRegister:
+        name = _encode_key(key)
+        transaction = {
+            "compare": [{"key": name, "target": "MOD", "mod_revision": str(expected.revision)}],
+            "success": [{"request_put": {"key": name, "value": b64encode(new.encode()).decode()}}],
+            "failure": [{"request_range": {"key": name}}],
+        }
+        extra_s = len(new.value or b"") / SLOW_WRITE_BYTES_PER_S
+        reply = await self._endpoints.call(
+            address, "/v3/kv/txn", transaction, needs_leader=True, extra_s=extra_s
+        )
+        if reply.get("succeeded"):
+            return self._seen(key, new, int(reply["header"]["revision"]))
+        return self._decode(key, reply["responses"][0]["response_range"])
+
+    async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
+        deadline, read = clock.monotonic() + timeout_s, partial(self._read_stale, key)
+        with suppress(TimeoutError, NoMajority):
+            while True:
+                async with (
+                    asyncio.timeout(deadline - clock.monotonic()) as turn,
+                    self._watcher_reads,
+                ):
+                    turn.reschedule(None)  # `run` fails over when its own time ends
+                    reply = await self._endpoints.run(read, timeout_s=deadline - clock.monotonic())
+                register = self._decode(key, reply).register
+                if register.version > version:
+                    return register
+                async with asyncio.timeout(deadline - clock.monotonic()):
+                    if changed := await self._watch(key, version, int(reply["header"]["revision"])):
+                        return changed
+                    await asyncio.sleep(RETRY_PAUSE_S)
+        return None
+
+    async def _watch(self, key: str, version: int, revision: int) -> Register | None:
+        """Returns a state after `version`; None when the watch must be renewed."""
+        address = self._endpoints.current
+        events = BackgroundTasks.start_awaited(self._follow(address, key, version, revision))
+        renew_at = clock.monotonic() + WATCH_S
+        try:
+            while clock.monotonic() < renew_at:
+                await asyncio.wait([events], timeout=WATCH_CHECK_S)
+                if events.done() or not await self._has_leader(address):
+                    break
+            return events.result() if events.done() else None
+        finally:
+            events.cancel()
+            await asyncio.gather(events, return_exceptions=True)
+
+    async def _has_leader(self, address: str) -> bool:
+        """Tells whether a member answers and has a leader. All watches share one question."""
+        ask_at, answer = self._member_checks.get(address, (0.0, True))
+        if clock.monotonic() < ask_at:
+            return answer
+        self._member_checks[address] = (clock.monotonic() + WATCH_CHECK_S, answer)
+        request = {"key": _encode_key(""), "serializable": True}
+        try:
+            async with asyncio.timeout(WATCH_CHECK_S):
+                await self._endpoints.http.request(
+                    address, "/v3/kv/range", request, needs_leader=True
+                )
+            answer = True
+        except (EtcdRequestFailed, TimeoutError):
+            answer = False
+        self._member_checks[address] = (clock.monotonic() + WATCH_CHECK_S, answer)
+        return answer
+
+    async def _follow(self, address: str, key: str, version: int, revision: int) -> Register | None:
+        """Follows a key after a revision. Returns None if the watch ends, as by a compaction."""
+        http = self._endpoints.http
+        request = {"create_request": {"key": _encode_key(key), "start_revision": str(revision + 1)}}
+        try:
+            async with http.stream(address, "/v3/watch", request, needs_leader=True) as response:
+                async for line in response.aiter_lines():
+                    result = parse_reply(address, line, response.status_code).get("result", {})
+                    self._endpoints.check_cluster(result)
+                    if result.get("canceled"):
+                        break
+                    for event in result.get("events", [])[-1:]:
+                        register = self._decode(key, {"kvs": [event["kv"]]}).register
+                        if register.version > version:
+                            return register
+        except EtcdRequestFailed:
+            self._endpoints.fail_over(address)
+        return None
+
+    async def list_keys(self, prefix: str, *, timeout_s: float) -> list[str]:
+        keys: list[bytes] = []
+        first = PREFIX + prefix.encode()
+
+        async def read_pages(address: str) -> None:
+            more = True
+            while more:
+                request = {
+                    "key": b64encode(keys[-1] + b"\0" if keys else first).decode(),
+                    "range_end": b64encode(first + b"\xff").decode(),  # no UTF-8 has this byte
+                    "keys_only": True,
+                    "limit": PAGE_KEYS,
+                }
+                page = await self._range_through_log(request, address)
+                keys.extend(b64decode(pair["key"]) for pair in page.get("kvs", []))
+                more = page.get("more", False)
+
+        await self._endpoints.run(read_pages, timeout_s=timeout_s)
+        return [key.removeprefix(PREFIX).decode(errors="replace") for key in keys]
+
+    async def status(self, *, timeout_s: float) -> ConsensusStatus:
+        return await self._members.status(timeout_s)
+
+    async def change_voters(
+        self, *, add: str | None = None, remove: Sequence[str] = (), timeout_s: float
+    ) -> None:
+        await self._members.change(add=add, remove=remove, timeout_s=timeout_s)
+
+    async def close(self) -> None:
+        await self._endpoints.http.close()
+
+
+def _encode_key(key: str) -> str:
+    return b64encode(PREFIX + key.encode()).decode()

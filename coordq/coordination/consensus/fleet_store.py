@@ -1,0 +1,244 @@
+"""Reads and changes the fleet's settings in the consensus store, and copies them to Redis.
+
+The store decides, Redis holds the copy that everybody reads. A change is a compare-and-set, then a
+copy; if its writer dies between the two, the leader or the next writer completes it. A copy has the
+version of the register, so a late one never replaces a newer one.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from coordq.base.untrusted_data import count_or_zero
+from coordq.coordination.consensus.model import (
+    VALUE_BYTES_MAX,
+    WRITE_ID_BYTES,
+    ConsensusStoreProtocol,
+    Register,
+    RegisterWrite,
+    WriteResult,
+)
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE, Call, chunks
+from coordq.engine.redis_errors import wrong_store
+from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
+from coordq.fleet.agents.calls import get_agents
+from coordq.fleet.supervisor.election_mode import StoreBinding, get_binding
+from coordq.fleet.supervisor.stored_settings import (
+    NO_OVERRIDES,
+    OVERRIDES_PAGE,
+    CommittedSettings,
+    StoredSettings,
+    StoredTopology,
+    copy_overrides,
+    copy_settings,
+)
+from coordq.fleet.topology.calls import get_topology
+
+T = TypeVar("T")
+TIMEOUT_S: Final = 5.0
+TRIES: Final = 50
+"""How often a change is repeated after concurrent ones, before it is a conflict."""
+
+StoreWork = Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, Any]]
+Edit = Callable[[StoredSettings], Awaitable[StoredSettings]]
+"""Makes the next settings. It may read Redis, whose copy is at least as new as its argument."""
+
+
+class FleetStore:
+    """The registers of a fleet."""
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        run: Callable[[StoreWork], Awaitable[Any]],
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
+        self._engine = engine
+        self._on_store = run
+        self.timeout_s = timeout_s
+
+    async def run(self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, T]]) -> T:
+        """Runs work on the consensus store."""
+        result: T = await self._on_store(work)
+        return result
+
+    def key(self, name: str) -> str:
+        """Returns the key of a register of the fleet; `client.consensus` reaches none of them."""
+        return f"{self._engine.namespace}/fleet/{name}"
+
+    async def read_id(self, *, create: bool = False) -> str:
+        """Returns what tells this store from others, whatever its voters are; "" if it has none."""
+        register = await self._read("id")
+        if create and register.value is None:
+            new_id = secrets.token_hex(8).encode()
+            register = (await self._write("id", new_id, register.version)).register
+        return (register.value or b"").decode(errors="replace")
+
+    async def change(self, edit: Edit, *, epoch: int | None = None) -> bool:
+        """Changes the settings and their copy. Returns False, without a change, in lease mode.
+
+        epoch: that of a leader. Raises the errors of `refresh` and `edit`, and StaleEpoch.
+        """
+        for _ in range(TRIES):
+            current = await self.refresh(epoch=epoch)
+            if current is None:
+                return False
+            settings = await edit(current.settings)
+            if settings == current.settings:
+                return True
+            if await self._commit(settings, current.version):
+                committed = CommittedSettings(current.store_id, current.version + 1, settings)
+                return await self._copy_change(committed)
+        raise _too_many_changes()
+
+    async def _copy_change(self, committed: CommittedSettings) -> bool:
+        """Copies our own commit; False if an operator has chosen lease mode meanwhile."""
+        try:
+            if not await self._copy(committed):
+                with suppress(NoMajority, Conflict):  # it is part of the newer copy
+                    return await self.refresh() is not None
+        except CoordqError as error:
+            raise OutcomeUnknown(
+                "The change is committed in the consensus store, and takes effect when the leader "
+                f"has copied it to Redis. This client could not: {error}"
+            ) from error
+        return True
+
+    async def refresh(self, *, epoch: int | None = None) -> CommittedSettings | None:
+        """Brings the copy up to date, and returns the settings; None in lease mode.
+
+        epoch: that of a leader; from now on earlier leaders can change nothing.
+        Raises WrongConsensusStore, NoMajority, OutcomeUnknown, StaleEpoch.
+        """
+        for _ in range(TRIES):
+            binding = await self._engine.run(get_binding())
+            if not binding.store_id and binding.unbound_us:
+                return None
+            store_id = await self.read_id()
+            if binding.store_id not in ("", store_id):
+                raise wrong_store(binding.url)
+            register = await self._read("settings")
+            stored = None if register.value is None else StoredSettings.decode(register.value)
+            if stored is None and not binding.store_id:
+                return None
+            _check_not_older(register, binding)
+            settings = _with_epoch(await self._merge(stored, binding), epoch)
+            current = CommittedSettings(store_id, register.version, settings)
+            is_copied = binding.store_id and binding.copied == register.version
+            if settings != stored:
+                await self._commit(settings, register.version)
+            elif is_copied or await self._copy(current):
+                return current
+        raise _too_many_changes()
+
+    async def _merge(self, stored: StoredSettings | None, binding: StoreBinding) -> StoredSettings:
+        """Returns the settings that count: those of Redis if the fleet comes from lease mode."""
+        if stored is None or stored.unbound_us < binding.unbound_us:
+            size = await self._engine.execute(0, "HGET", keys.policy(self._root), "expect")
+            overrides = await _overrides_of_agents(self._engine)
+            return StoredSettings(
+                await _topology_in_redis(self._engine),
+                count_or_zero(size or b"0"),
+                {name: text for name, text in overrides.items() if text != NO_OVERRIDES},
+                unbound_us=binding.unbound_us,
+            )
+        if not binding.copying:
+            # Caches compare versions: a topology set in an emptied Redis needs a later one.
+            other = await _topology_in_redis(self._engine)
+            if other.version >= stored.topology.version and other.text != stored.topology.text:
+                return replace(stored, topology=replace(stored.topology, version=other.version + 1))
+        return stored
+
+    async def _copy(self, current: CommittedSettings) -> bool:
+        """Copies settings to Redis; False if it has newer ones."""
+        if not await self._engine.run(copy_settings(*current)):
+            return False
+        wanted = current.settings.overrides
+        copied = dict.fromkeys(wanted, NO_OVERRIDES) | await self._copied_overrides()
+        present = (*copied.items(), *(await _overrides_of_agents(self._engine)).items())
+        differing = {name for name, text in present if text != wanted.get(name, NO_OVERRIDES)}
+        pages = list(chunks(sorted(differing), OVERRIDES_PAGE)) or [[]]
+        for page in pages:
+            call = copy_overrides(current.version, current.settings, page, last=page is pages[-1])
+            if not await self._engine.run(call):
+                return False
+        return True
+
+    async def _copied_overrides(self) -> dict[str, str]:
+        key, cursor = keys.agent_overrides(self._root), b"0"
+        found: dict[str, str] = {}
+        while True:
+            cursor, flat = await self._engine.execute(0, "HSCAN", key, cursor, "COUNT", PAGE)
+            texts = [text.decode(errors="replace") for text in flat]
+            found.update(zip(texts[::2], texts[1::2], strict=True))
+            if not int(cursor):
+                return found
+
+    @property
+    def _root(self) -> str:
+        return keys.root(self._engine.namespace, 0)
+
+    async def _commit(self, settings: StoredSettings, version: int) -> bool:
+        value = settings.encode()
+        if len(value) > VALUE_BYTES_MAX:
+            raise Refused(
+                f"Topology and overrides would take {len(value):,} bytes in the consensus store, "
+                f"which keeps {VALUE_BYTES_MAX:,}. Move long texts into the code of the agents."
+            )
+        result = await self._write("settings", value, version)
+        return result.written
+
+    async def _read(self, name: str) -> Register:
+        return await self.run(lambda store: store.read(self.key(name), timeout_s=self.timeout_s))
+
+    async def _write(self, name: str, value: bytes, version: int) -> WriteResult:
+        write = RegisterWrite(value, version, secrets.token_bytes(WRITE_ID_BYTES))
+        return await self.run(
+            lambda store: store.compare_and_set(self.key(name), write, timeout_s=self.timeout_s)
+        )
+
+
+async def _topology_in_redis(engine: AsyncEngine) -> StoredTopology:
+    """Reads the topology as text, so that an unreadable one can still be replaced."""
+    raw: Call[Any] = replace(get_topology(), read=lambda reply: reply)
+    version, at_ms, *texts = await engine.run(raw)
+    who, why, text = (one.decode(errors="replace") for one in texts)
+    return StoredTopology(version, count_or_zero(at_ms), text, who, why, "as in the store")
+
+
+async def _overrides_of_agents(engine: AsyncEngine) -> dict[str, str]:
+    agents = await engine.run(get_agents(live=False))
+    records = agents.records.items()
+    return {name: one.overrides.decode(errors="replace") for name, one in records if one}
+
+
+def _with_epoch(settings: StoredSettings, epoch: int | None) -> StoredSettings:
+    if epoch is None:
+        return settings
+    if epoch < settings.epoch:
+        raise StaleEpoch(
+            f"The consensus store has a newer leader, with epoch {settings.epoch}.",
+            epoch=settings.epoch,
+        )
+    return replace(settings, epoch=epoch)
+
+
+def _check_not_older(register: Register, binding: StoreBinding) -> None:
+    if register.version < binding.copying:
+        raise Refused(
+            f"The consensus store has version {register.version} of the fleet's settings, and "
+            f"Redis version {binding.copying}: was the store restored from a backup? To keep "
+            "those of Redis, stop the supervisors, run `coordq fleet lease-mode`, and start them."
+        )
+
+
+def _too_many_changes() -> Conflict:
+    return Conflict("Others keep changing the settings of the fleet: try again.")

@@ -1,0 +1,94 @@
+"""An ordered log in the consensus store."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+from coordq.base.number_validation import whole
+from coordq.coordination.consensus.arguments import check_number, deadline_after
+from coordq.coordination.consensus.log.model import LogEntry
+from coordq.coordination.consensus.log.slots import LogCursor, LogSlots
+from coordq.coordination.consensus.model import encode_value
+from coordq.coordination.consensus.runner import AsyncConsensusRunner
+from coordq.coordination.consensus.store_connections import ScopeAddress
+from coordq.errors import InvalidInput, InvalidOption
+
+R = TypeVar("R")
+
+
+class AsyncConsensusLog:
+    """JSON values in one order for all, numbered from 1. Made by `client.consensus.log`."""
+
+    def __init__(self, runner: AsyncConsensusRunner, address: ScopeAddress, name: str) -> None:
+        self._runner, self._address = runner, address
+        self.name = name
+
+    async def _run(self, work: Callable[[LogSlots], Coroutine[Any, Any, R]]) -> R:
+        return await self._runner.run(
+            lambda stores: work(stores.log(self._address, self.name).slots)
+        )
+
+    async def append(self, values: list[Any], *, if_last_index: int | None = None) -> int:
+        """Appends all values in a row, or none, and returns the index of the last.
+
+        A lost reply does not append twice. Concurrent calls of one client share one commit.
+
+        values: at most 1,000,000 bytes of JSON together.
+        if_last_index: raises Conflict unless the log ends at this index; 0 for an empty log.
+
+        Raises InvalidInput (invalid-value), PayloadTooLarge, Refused (log-full), NoMajority, and
+        OutcomeUnknown, whose `first_index` is the only place where the values can appear.
+        """
+        if not isinstance(values, list) or not values:
+            raise InvalidInput(
+                f"append takes a list of one or more values, not {values!r:.60}.",
+                code="invalid-value",
+            )
+        check_number("if_last_index", if_last_index)
+        array, length = encode_value(values, what=f"The batch for {self.name!r}"), len(values)
+        return await self._runner.run(
+            lambda stores: stores.log(self._address, self.name).append(array, length, if_last_index)
+        )
+
+    async def last_index(self) -> int:
+        """Returns the index of the newest entry, trimmed or not; 0 if there never was one."""
+        return (await self._run(LogSlots.find_end)).last_index
+
+    def read(
+        self,
+        *,
+        after: int | None = None,
+        follow: bool = False,
+        timeout: float | timedelta | None = None,
+    ) -> AsyncIterator[LogEntry]:
+        """Yields entries in order and without gaps, at least all appended before the call.
+
+        after: the index of the last entry that the caller has. Default: all that is not trimmed.
+        follow: then waits for new entries, also through an outage of the store.
+        timeout: seconds after which following ends. Default: never.
+
+        Raises NotFound (log-trimmed) instead of skipping entries, NoMajority.
+        """
+        check_number("after", after)
+        if timeout is not None and not follow:
+            raise InvalidOption("timeout ends a wait: add follow=True.", option="timeout")
+        return self._read(after, deadline_after(timeout) if follow else None)
+
+    async def _read(self, after: int | None, deadline: float | None) -> AsyncIterator[LogEntry]:
+        cursor = await self._run(partial(LogCursor.open, after=after))
+        step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
+        while (entries := await self._run(step)) is not None:
+            for entry in entries:
+                yield entry
+
+    async def trim(self, *, through: int) -> None:
+        """Deletes the entries up to and including an index. Safe to repeat; indexes stay the same.
+
+        Raises InvalidOption for an index after the end, NoMajority, OutcomeUnknown.
+        """
+        await self._run(partial(LogSlots.trim, through=whole("through", through)))

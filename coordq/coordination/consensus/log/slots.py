@@ -1,0 +1,246 @@
+"""Finds, reads, fills and trims the slots of a log, by the rules of `model.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from coordq.base import clock
+from coordq.coordination.consensus.log.model import (
+    RING_SLOTS,
+    LogBounds,
+    LogEnd,
+    LogEntry,
+    LogSlot,
+    encode_batch,
+    locate_slot,
+    search_slots,
+)
+from coordq.coordination.consensus.model import Register, unrecognized
+from coordq.coordination.consensus.prefixed_store import (
+    PAGE,
+    WAIT_MAX_S,
+    ConflictRetries,
+    RegisterScope,
+    gather_all,
+)
+from coordq.errors import Conflict, InvalidOption, NoMajority, NotFound, OutcomeUnknown, Refused
+
+SEARCH_AFTER_CONFLICTS: Final = 4
+"""A writer that has lost so many slots in a row may be far behind, and searches for the end."""
+CONTENDED_COMMITS: Final = 8
+PAUSE_COMMITS: Final = 2
+PAUSE_MAX_S: Final = 0.5
+"""After a conflict, a writer's next CONTENDED_COMMITS are each followed by a pause, in which
+others can make about PAUSE_COMMITS."""
+TRIM_STEP: Final = 1024
+"""A trim stores its progress after so many slots."""
+
+
+class LogSlots:
+    """The registers of one log, and the latest end that this client has seen."""
+
+    def __init__(self, scope: RegisterScope, name: str, *, ring_slots: int = RING_SLOTS) -> None:
+        self.name, self.key, self.timeout_s = name, f"log/{name}", scope.timeout_s
+        self.end = LogEnd()
+        self.sent_after = 0
+        """The index that the batch sent last was to follow."""
+        self._scope = scope.below(f"{self.key}/")
+        self._ring_slots = ring_slots
+        self._pauses_left = 0
+        self.pause_until = 0.0
+        """Until this monotonic time the next slot is left to other writers."""
+
+    def _locate(self, slot: int) -> tuple[str, int]:
+        number, empty_version = locate_slot(slot, self._ring_slots)
+        return str(number), empty_version
+
+    def _observe(self, slot: int, register: Register) -> LogSlot:
+        key, empty_version = self._locate(slot)
+        content = LogSlot.decode(register, empty_version, key=f"{self.key}/{key}")
+        if content.state == "filled":
+            self.end = max(self.end, LogEnd(slot + 1, content.last_index))
+        return content
+
+    async def read(self, slot: int) -> LogSlot:
+        """Returns the content of a slot."""
+        return self._observe(slot, await self._scope.read(self._locate(slot)[0]))
+
+    async def wait_until_filled(self, slot: int, timeout_s: float) -> LogSlot | None:
+        """Returns the content of a slot once it was filled; None after the timeout."""
+        register = await self._scope.wait_for_change(*self._locate(slot), timeout_s)
+        return None if register is None else self._observe(slot, register)
+
+    async def read_bounds(self) -> LogBounds:
+        """Returns how far the log was trimmed and filled."""
+        return LogBounds.decode(await self._scope.read("bounds"), key=self.key)
+
+    async def raise_bounds(self, least: LogBounds) -> LogBounds:
+        """Makes the stored bounds at least `least`, and returns them."""
+        register = await self._scope.read("bounds")
+        while (bounds := LogBounds.decode(register, key=self.key)) != bounds.merge(least):
+            merged = bounds.merge(least).encode()
+            _, register = await self._scope.write("bounds", merged, register.version)
+        return bounds
+
+    async def _search(self, index: float, start: int, low: int) -> int:
+        search = search_slots(start, low=low)
+        slot = next(search)
+        while True:
+            content = await self.read(slot)
+            try:
+                slot = search.send(content.ends_by(index))
+            except StopIteration as found:
+                return int(found.value)
+
+    async def find_end(self) -> LogEnd:
+        """Returns the end that the log had at a moment during the call."""
+        start, previous = self.end.slot or (await self.read_bounds()).filled_slots, None
+        # The last batch is never trimmed: if the one found is, the log has grown meanwhile.
+        while True:
+            start = await self._search(inf, max(start, self.end.slot), self.end.slot - 1)
+            if start <= self.end.slot:
+                return self.end
+            if start == previous:
+                raise unrecognized(self.key)
+            previous = start
+
+    async def find_slot_after(self, index: int, end: LogEnd) -> int:
+        """Returns the slot with the entry after `index`, or that of `end` if there is none."""
+        if index >= end.last_index:
+            return end.slot
+        return await self._search(index, end.slot - 1, -1) if index else 0
+
+    async def append(self, arrays: Sequence[bytes], count: int, if_last_index: int | None) -> int:
+        """Writes one batch into the first empty slot; returns the index before its first entry."""
+        retries = ConflictRetries(self.key, self.timeout_s)
+        if self.end.slot == 0 or self.end.last_index < (if_last_index or 0):
+            await self.find_end()
+        while True:
+            slot, after = self.end
+            if if_last_index not in {None, after}:
+                raise Conflict(
+                    f"The log {self.name!r} has reached index {after}, not {if_last_index}. "
+                    "Nothing was appended; read on, and try again.",
+                    last_index=after,
+                )
+            key, empty_version = self._locate(slot)
+            self.sent_after = after
+            batch = encode_batch(arrays, after=after, count=count)
+            sent_at = clock.monotonic()
+            written, register = await self._scope.write(key, batch, empty_version)
+            state = self._observe(slot, register).state
+            if written:
+                self._plan_pause(clock.monotonic() - sent_at, has_lost=retries.count > 0)
+                return after
+            if state == "blocked":
+                raise Refused(
+                    f"The log {self.name!r} holds {self._ring_slots:,} batches. Nothing was "
+                    "appended; call trim() for the entries that nobody needs any more.",
+                    code="log-full",
+                )
+            retries.lost()  # without a pause, in which the next slot would be taken too
+            if state == "trimmed" or retries.count % SEARCH_AFTER_CONFLICTS == 0:
+                await self.find_end()
+
+    def _plan_pause(self, commit_s: float, *, has_lost: bool) -> None:
+        """The winner of a slot knows the next one first, and would keep winning without a pause."""
+        self._pauses_left = CONTENDED_COMMITS if has_lost else max(self._pauses_left - 1, 0)
+        if self._pauses_left:
+            pause_s = min(PAUSE_COMMITS * commit_s, PAUSE_MAX_S) * random.uniform(0.5, 1.5)
+            self.pause_until = clock.monotonic() + pause_s
+
+    async def trim(self, through: int) -> None:
+        """Hides the entries up to an index, then empties their slots, except the log's last."""
+        end = await self.find_end()
+        if through > end.last_index:
+            raise InvalidOption(
+                f"through={through}: the log {self.name!r} ends at index {end.last_index}.",
+                option="through",
+            )
+        bounds = await self.raise_bounds(LogBounds(trimmed_index=through, filled_slots=end.slot))
+        try:
+            await self._free_slots(bounds, end)
+        except NoMajority as error:
+            raise OutcomeUnknown(
+                f"The log {self.name!r} was trimmed through {through}, but its space may not be "
+                f"free yet. Repeat the trim. {error}"
+            ) from error
+
+    async def _free_slots(self, bounds: LogBounds, end: LogEnd) -> None:
+        kept = min(await self.find_slot_after(bounds.trimmed_index, end), end.slot - 1)
+        for first in range(bounds.freed_slots, kept, PAGE):
+            freed = min(first + PAGE, kept)
+            places = map(self._locate, range(first, freed))
+            await gather_all(self._scope.write(key, None, empty + 1) for key, empty in places)
+            if freed == kept or freed % TRIM_STEP < PAGE:
+                await self.raise_bounds(LogBounds(freed_slots=freed))
+
+
+class LogCursor:
+    """A position in a log. It holds no connection, so a reader may stop at any time."""
+
+    def __init__(self, after: int, slot: int, end_slot: int) -> None:
+        self._after, self._slot, self._end_slot = after, slot, end_slot
+
+    @classmethod
+    async def open(cls, slots: LogSlots, after: int | None) -> LogCursor:
+        """Returns a cursor after an index; None: before the oldest entry.
+
+        Raises NotFound (log-trimmed).
+        """
+        end = await slots.find_end()
+        while True:
+            if after is not None and after >= end.last_index:
+                return cls(after, end.slot, end.slot)
+            trimmed = (await slots.read_bounds()).trimmed_index
+            index = trimmed if after is None else after
+            if index < trimmed:
+                raise _trimmed(slots, index, trimmed)
+            if index <= end.last_index:
+                slot = await slots.find_slot_after(index, end)
+                return cls(index, slot, max(end.slot, slot + (index < end.last_index)))
+            end = await slots.find_end()  # it has grown and was trimmed meanwhile
+
+    async def read(self, slots: LogSlots) -> list[LogEntry] | None:
+        """Returns the next entries; None at the end that the log had when the cursor was opened."""
+        page = range(self._slot, min(self._slot + PAGE, self._end_slot))
+        return await self._advance(slots, await gather_all(map(slots.read, page))) if page else None
+
+    async def follow(self, slots: LogSlots, deadline: float) -> list[LogEntry] | None:
+        """Waits for the next entries, also through an outage; None once `deadline` has passed."""
+        with suppress(NoMajority, TimeoutError):
+            if self._slot >= self._end_slot and (left_s := deadline - clock.monotonic()) > 0:
+                async with asyncio.timeout(min(left_s, WAIT_MAX_S)):
+                    self._end_slot = (await slots.find_end()).slot
+            if (entries := await self.read(slots)) is not None:
+                return entries
+        content = await slots.wait_until_filled(self._slot, deadline - clock.monotonic())
+        return None if content is None else await self._advance(slots, [content])
+
+    async def _advance(self, slots: LogSlots, page: list[LogSlot]) -> list[LogEntry]:
+        entries: list[LogEntry] = []
+        after = self._after
+        for content in page:
+            if content.state != "filled" or content.first_index > after + 1:
+                trimmed = (await slots.read_bounds()).trimmed_index
+                if content.state == "trimmed" and trimmed <= after:
+                    continue  # the reader began beyond the end of the log
+                raise _trimmed(slots, after, trimmed)
+            entries += content.entries(after=after, key=slots.key)
+            after = max(after, content.last_index)
+        self._after, self._slot = after, self._slot + len(page)
+        return entries
+
+
+def _trimmed(slots: LogSlots, after: int, trimmed: int) -> NotFound:
+    return NotFound(
+        f"The log {slots.name!r} cannot be read after index {after}: it was trimmed through "
+        f"{trimmed}. Start from a newer snapshot of your state.",
+        code="log-trimmed",
+        trimmed_index=trimmed,
+    )

@@ -1,0 +1,124 @@
+"""Joins the appends that arrive while a write is under way into one batch: group commit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.log.model import LogBounds
+from coordq.coordination.consensus.log.slots import LogSlots
+from coordq.coordination.consensus.model import JSON_BYTES_MAX
+from coordq.errors import CoordqError, NoMajority, OutcomeUnknown
+
+BOUNDS_EVERY_SLOTS: Final = 64
+"""How often the end of the log is noted for new clients."""
+
+
+class PendingAppend(NamedTuple):
+    """A call of `append` that waits for its batch."""
+
+    array: bytes
+    length: int
+    if_last_index: int | None
+    deadline: float
+    result: asyncio.Future[int]
+
+    def finish(self, outcome: int | Exception) -> None:
+        """Wakes the caller, unless it was cancelled."""
+        if self.result.done():
+            return
+        if isinstance(outcome, Exception):
+            self.result.set_exception(outcome)
+        else:
+            self.result.set_result(outcome)
+
+
+class LogWriter:
+    """Appends to one log in the order of the calls."""
+
+    def __init__(self, slots: LogSlots, tasks: BackgroundTasks) -> None:
+        self.slots = slots
+        self._tasks = tasks
+        self._pending: deque[PendingAppend] = deque()
+        self._writing: asyncio.Task[None] | None = None
+
+    async def append(self, array: bytes, length: int, if_last_index: int | None = None) -> int:
+        """Appends a JSON array of `length` entries, and returns the index of the last."""
+        result: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        deadline = clock.monotonic() + self.slots.timeout_s
+        self._pending.append(PendingAppend(array, length, if_last_index, deadline, result))
+        if self._writing is None or self._writing.done():
+            self._writing = self._tasks.start(self._write_pending())
+        return await result
+
+    async def _write_pending(self) -> None:
+        while batch := await self._next_batch():
+            before = self.slots.end.slot
+            try:
+                await self._write(batch)
+            except Exception as error:  # noqa: BLE001 - it is raised in the callers
+                for one in batch:
+                    one.finish(error)
+                if isinstance(error, NoMajority | OutcomeUnknown):
+                    self._fail_overdue()
+                continue
+            if self.slots.end.slot // BOUNDS_EVERY_SLOTS > before // BOUNDS_EVERY_SLOTS:
+                with suppress(CoordqError):  # it only shortens a search
+                    await self.slots.raise_bounds(LogBounds(filled_slots=self.slots.end.slot))
+
+    async def _next_batch(self) -> list[PendingAppend]:
+        """Leaves other writers their turn first, except with a condition, which would get old."""
+        pause_s = self.slots.pause_until - clock.monotonic()
+        if pause_s > 0 and self._pending and self._pending[0].if_last_index is None:
+            await asyncio.sleep(pause_s)
+        return self._take_batch()
+
+    def _take_batch(self) -> list[PendingAppend]:
+        """Takes what fits into a register. An append with a condition goes alone."""
+        batch: list[PendingAppend] = []
+        size = 0
+        while self._pending:
+            one = self._pending[0]
+            size += len(one.array)
+            if batch and (
+                size > JSON_BYTES_MAX or (one.if_last_index, batch[0].if_last_index) != (None, None)
+            ):
+                break
+            if not self._pending.popleft().result.done():
+                batch.append(one)
+        return batch
+
+    async def _write(self, batch: list[PendingAppend]) -> None:
+        arrays, count = [one.array for one in batch], sum(one.length for one in batch)
+        try:
+            index = await self.slots.append(arrays, count, batch[0].if_last_index)
+        except OutcomeUnknown:
+            index = self.slots.sent_after
+            for one in batch:
+                one.finish(self._unconfirmed(index + 1))
+                index += one.length
+            raise
+        for one in batch:
+            index += one.length
+            one.finish(index)
+
+    def _unconfirmed(self, first_index: int) -> OutcomeUnknown:
+        return OutcomeUnknown(
+            f"An append to the log {self.slots.name!r} was not confirmed. Its entries start at "
+            f"index {first_index}, or nowhere: read there once the log has grown.",
+            first_index=first_index,
+        )
+
+    def _fail_overdue(self) -> None:
+        """Spares the callers in the queue one timeout for each batch before theirs."""
+        while self._pending and self._pending[0].deadline <= clock.monotonic():
+            self._pending.popleft().finish(
+                NoMajority(
+                    f"Nothing was appended to the log {self.slots.name!r}: the consensus store "
+                    "does not answer. See `coordq consensus status`."
+                )
+            )

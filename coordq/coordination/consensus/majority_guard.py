@@ -1,0 +1,91 @@
+"""Makes a Redis read-only while no process that uses it reaches a majority of the voters.
+
+The minority of a partition has no leader, so every supervisor, worker and spawner with a store
+does this. They ask the voters only when nobody has lately reported a majority, and a leader
+reports one all the time. One process that reaches the voters outweighs all that do not.
+
+They also ask when the leader names other voters, so that they know these before the old ones are
+gone. Addresses come from the voters only, or a forged one in Redis would get the store's password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from typing import Final
+
+from coordq.coordination.consensus.fleet_store import FleetStore
+from coordq.coordination.consensus.open_store import open_store
+from coordq.coordination.consensus.store_url import parse_store_url
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, NoMajority
+from coordq.fleet.supervisor.election_mode import GRACE_MS, get_binding, report_majority
+
+CHECK_S: Final = 1.0
+
+_log = logging.getLogger("coordq.consensus")
+
+
+class MajorityGuard:
+    """Watches all shards for one process.
+
+    Raises InvalidInput (invalid-url), and for a missing extra.
+    """
+
+    def __init__(self, engine: AsyncEngine, url: str, *, name: str) -> None:
+        self._engine = engine
+        self._name = name
+        self._store = open_store(url)
+        self._fleet = FleetStore(engine, lambda work: work(self._store), GRACE_MS / 1000)
+        self._known_url = parse_store_url(url).shown
+        self._problem = ""
+        """The last one that was logged."""
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. A shard that is away does not delay the others."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for shard in range(self._engine.shards):
+                    group.create_task(self._watch(shard))
+        finally:
+            await self._store.close()
+
+    async def _watch(self, shard: int) -> None:
+        while True:
+            with suppress(CoordqError):  # other loops of the process report outages of Redis
+                await self._check(shard)
+            await asyncio.sleep(CHECK_S * random.uniform(0.5, 1.0))
+
+    async def _check(self, shard: int) -> None:
+        binding = await self._engine.run(get_binding(shard))
+        if not binding.store_id:
+            return
+        if binding.has_majority:
+            if shard == 0 and binding.url != self._known_url:
+                await self._learn_voters(binding.url)
+            return
+        try:
+            store_id, reached = await self._fleet.read_id(), True
+        except NoMajority:
+            store_id, reached = binding.store_id, False
+        except CoordqError as error:  # such as a wrong password, which is no partition
+            self._log_once(f"the consensus store refuses: {error}")
+            return
+        call = report_majority(shard, store_id, reached=reached, by=self._name)
+        if await self._engine.run(call):
+            self._log_once(f"the fleet is read-only: no majority of {self._known_url} answers")
+        elif reached:
+            self._problem = ""
+
+    async def _learn_voters(self, announced_url: str) -> None:
+        status = await self._store.status(timeout_s=GRACE_MS / 1000)
+        if status.has_majority:
+            self._known_url = announced_url
+            _log.info("the consensus store is at %s", status.url)
+
+    def _log_once(self, problem: str) -> None:
+        if problem != self._problem:
+            self._problem = problem
+            _log.warning("%s", problem)

@@ -1,0 +1,244 @@
+"""Registers, their JSON values, and the interface of a consensus store.
+
+A versioned register, and a compare-and-set on it that is safe to repeat.
+
+A writer that got no reply cannot know whether its write took effect. So a register keeps the ids of
+its latest writes: the writer repeats the write, and finds out whose write made the next version.
+
+Values in registers: JSON that reads back as it was written, or is refused.
+
+What a consensus store offers: a linearizable compare-and-set on named registers.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple, Protocol
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape
+from coordq.errors import InvalidInput, OutcomeUnknown, PayloadTooLarge, UnrecognizedData
+
+WRITE_ID_BYTES: Final = 8
+KEPT_WRITE_IDS: Final = 64
+_MAGIC: Final = b"cq1"
+_HEADER: Final = struct.Struct(">3sQ?")
+_CHECKSUM_BYTES: Final = 4
+
+WriteOutcome = Literal["written", "conflict", "unknown"]
+
+
+def _checksum(content: bytes) -> bytes:
+    return zlib.crc32(content).to_bytes(_CHECKSUM_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class Register:
+    """The state of a register. The default is one that was never written."""
+
+    value: bytes | None = None
+    """None if it was never written, or deleted."""
+    version: int = 0
+    """The number of writes so far. A deletion is a write, so a version never comes back."""
+    write_ids: bytes = b""
+    """The ids of the latest KEPT_WRITE_IDS writes, joined, newest first."""
+
+    def encode(self) -> bytes:
+        """Returns what a store keeps. It ends in a CRC-32, as append-only files have none."""
+        header = _HEADER.pack(_MAGIC, self.version, self.value is not None)
+        content = header + self.write_ids + (self.value or b"")
+        return content + _checksum(content)
+
+    @classmethod
+    def decode(cls, stored: bytes | None, *, key: str) -> Register:
+        """Reads what `encode` wrote; nothing is a new register. Raises UnrecognizedData."""
+        if not stored:
+            return cls()
+        stored, crc = stored[:-_CHECKSUM_BYTES], stored[-_CHECKSUM_BYTES:]
+        if stored.startswith(_MAGIC) and len(stored) >= _HEADER.size and crc == _checksum(stored):
+            _, version, has_value = _HEADER.unpack_from(stored)
+            end = _HEADER.size + WRITE_ID_BYTES * min(version, KEPT_WRITE_IDS)
+            if len(stored) >= end:
+                return cls(stored[end:] if has_value else None, version, stored[_HEADER.size : end])
+        raise UnrecognizedData(
+            f"The key {key!r} of the consensus store holds data that coordq did not write. "
+            "Delete it there, or use another namespace.",
+            key=key,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RegisterWrite:
+    """Sets a register to `value` if it has the version `if_version`; None deletes its value."""
+
+    value: bytes | None
+    if_version: int
+    id: bytes
+    """WRITE_ID_BYTES random bytes; a repeated write has the same."""
+
+    def apply(self, register: Register) -> Register:
+        """Returns the register after this write: the same one, unless it has `if_version`."""
+        if register.version != self.if_version:
+            return register
+        write_ids = (self.id + register.write_ids)[: WRITE_ID_BYTES * KEPT_WRITE_IDS]
+        return Register(self.value, register.version + 1, write_ids)
+
+    def outcome(self, register: Register) -> WriteOutcome:
+        """Tells from a committed result of `apply` whether this write took effect, now or earlier.
+
+        It is "unknown" when KEPT_WRITE_IDS writes have followed the one in question. A caller that
+        has not sent the write before knows that this is a conflict.
+        """
+        later_writes = register.version - self.if_version - 1
+        if later_writes >= KEPT_WRITE_IDS:
+            return "unknown"
+        if later_writes < 0:
+            return "conflict"
+        ours = register.write_ids.startswith(self.id, later_writes * WRITE_ID_BYTES)
+        return "written" if ours else "conflict"
+
+
+JSON_BYTES_MAX: Final = 1_000_000
+"""Leaves room for a header in a register."""
+
+
+def encode_value(value: Any, *, what: str = "The value") -> bytes:
+    """Returns compact JSON. Raises InvalidInput (invalid-value), PayloadTooLarge."""
+    try:
+        text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+        encoded = text.encode()
+        is_changed = len(encoded) <= JSON_BYTES_MAX and read_json(text) != value
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidInput(
+            f"{what} is not JSON: {error}. Use dicts, lists, text, numbers, booleans and None.",
+            code="invalid-value",
+        ) from None
+    if len(encoded) > JSON_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"{what} takes {len(encoded):,} bytes as JSON; {JSON_BYTES_MAX:,} are allowed. "
+            "Store the data elsewhere and write where it is.",
+            size=len(encoded),
+        )
+    if is_changed:
+        raise InvalidInput(
+            f"{what} would not read back as it is. Use lists for tuples, and text for dict keys.",
+            code="invalid-value",
+        )
+    return encoded
+
+
+def decode_value(stored: bytes, *, key: str, shape: Any = object) -> Any:
+    """Reads JSON of a shape, see `has_shape`. Raises UnrecognizedData."""
+    try:
+        return check_shape(read_json(stored), shape)
+    except ValueError:
+        raise unrecognized(key) from None
+
+
+def unrecognized(key: str) -> UnrecognizedData:
+    """Returns the error for a register whose value cannot be read."""
+    return UnrecognizedData(
+        f"{key!r} in the consensus store holds data that coordq did not write. Use another name.",
+        key=key,
+    )
+
+
+VALUE_BYTES_MAX: Final = 1024 * 1024
+
+
+def check_value_size(key: str, write: RegisterWrite) -> None:
+    """Raises PayloadTooLarge for a value of more than VALUE_BYTES_MAX."""
+    if write.value and len(write.value) > VALUE_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"The value for {key!r} has {len(write.value)} bytes, and the limit is "
+            f"{VALUE_BYTES_MAX}. Store the data elsewhere, and write a reference."
+        )
+
+
+def outcome_unknown(key: str, why: str) -> OutcomeUnknown:
+    """Returns the error for a write that was sent and not confirmed."""
+    return OutcomeUnknown(
+        f"A write to {key!r} was not confirmed, and may take effect: read it back. {why}", key=key
+    )
+
+
+class WriteResult(NamedTuple):
+    """The result of a compare-and-set."""
+
+    written: bool
+    """True: the write took effect, once, and made version `if_version + 1`. False: it had none."""
+    register: Register
+    """The register at a moment during the call, after the write; others may have followed it."""
+
+
+@dataclass(frozen=True, slots=True)
+class VoterStatus:
+    """One server of a store: a member of etcd, or the namespace's Redis."""
+
+    address: str
+    """HOST:PORT, as clients reach it; of a Redis its URL."""
+    id: str
+    state: Literal["voting", "catching-up", "unreachable", "wrong-identity"]
+    version: str = ""
+    """Of etcd; empty if it does not answer."""
+    is_leader: bool = False
+    """Only etcd has a leader."""
+    round_trip_ms: float | None = None
+    problem: str = ""
+    """Why it does not vote, if that is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConsensusStatus:
+    """The servers of a store, as this client reaches them."""
+
+    kind: Literal["etcd", "redis"]
+    url: str
+    """The address of the store with its present voters, without a password."""
+    voters: tuple[VoterStatus, ...]
+    quorum: int
+    """How many voters a decision needs."""
+    has_majority: bool
+
+
+class ConsensusStoreProtocol(Protocol):
+    """A store of registers, for one event loop. It connects on first use; calls may overlap.
+
+    A call tries again until `timeout_s` is over, and then raises NoMajority.
+    """
+
+    async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
+        """Returns the latest state; with `stale`, a state that was committed once, by any voter."""
+
+    async def compare_and_set(
+        self, key: str, write: RegisterWrite, *, timeout_s: float
+    ) -> WriteResult:
+        """Applies a write.
+
+        Raises NoMajority only if this call certainly had no effect, else OutcomeUnknown. Then the
+        write may still take effect later; it never does so twice.
+        """
+
+    async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
+        """Returns a committed state newer than `version`; None if it learns of none in time.
+
+        It does not disturb writers and does not raise NoMajority. It may skip versions.
+        """
+
+    async def list_keys(self, prefix: str, *, timeout_s: float) -> list[str]:
+        """Returns, sorted, all keys written before the call. Some may have no value."""
+
+    async def status(self, *, timeout_s: float) -> ConsensusStatus:
+        """Asks each voter how it is; also works without a majority."""
+
+    async def change_voters(
+        self, *, add: str | None = None, remove: Sequence[str] = (), timeout_s: float
+    ) -> None:
+        """Adds a voter, which catches up before it votes, and removes others. Safe to repeat."""
+
+    async def close(self) -> None:
+        """Disconnects."""

@@ -1,0 +1,24 @@
+"""Opens the etcd store, whose extra may be missing."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+from coordq.coordination.consensus.model import ConsensusStoreProtocol
+from coordq.coordination.consensus.store_url import parse_store_url
+from coordq.errors import InvalidInput
+
+
+def open_store(url: str) -> ConsensusStoreProtocol:
+    """Returns the store at `url`, which connects on first use.
+
+    Raises InvalidInput (invalid-url).
+    """
+    parsed = parse_store_url(url)
+    if find_spec("httpx") is None:
+        raise InvalidInput(
+            f"{parsed} needs the package httpx: pip install 'coordq[etcd]'.", code="invalid-url"
+        )
+    from coordq.coordination.consensus.etcd.store import EtcdStore
+
+    return EtcdStore(parsed)

@@ -1,0 +1,110 @@
+"""The registers of a store whose keys have one prefix.
+
+| key | holds |
+|---|---|
+| `NAMESPACE/user/`, `NAMESPACE/internal/` | the scope of users, and that of coordq itself |
+| `NAMESPACE/fleet/` | the election of supervisors and the fleet's settings, see `fleet_store` |
+| `SCOPE/group/NAME/` | the scope of a group |
+| `SCOPE/value/KEY` | a key of the registry |
+| `SCOPE/leader/NAME` | an election |
+| `SCOPE/log/NAME/bounds`, `SCOPE/log/NAME/NUMBER` | a log, and its batches |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Awaitable, Iterable
+from typing import Final, TypeVar
+
+from coordq.base import clock
+from coordq.coordination.consensus.model import (
+    WRITE_ID_BYTES,
+    ConsensusStoreProtocol,
+    Register,
+    RegisterWrite,
+    WriteResult,
+)
+from coordq.errors import Conflict
+
+T = TypeVar("T")
+PAGE: Final = 16
+"""How many registers one call reads or writes at a time."""
+WAIT_MAX_S: Final = 30.0
+"""A longer wait for a change is made of several."""
+
+
+def internal_prefix(namespace: str) -> str:
+    """Returns the prefix of coordq's own registers, which no name of a user can reach."""
+    return f"{namespace}/internal/"
+
+
+class RegisterScope:
+    """Reads and writes below a prefix; `timeout_s` limits each request."""
+
+    def __init__(self, store: ConsensusStoreProtocol, prefix: str, timeout_s: float = 10.0) -> None:
+        self.store, self.prefix, self.timeout_s = store, prefix, timeout_s
+
+    def below(self, prefix: str) -> RegisterScope:
+        """Returns a part of this scope."""
+        return RegisterScope(self.store, self.prefix + prefix, self.timeout_s)
+
+    def within(self, timeout_s: float) -> RegisterScope:
+        """Returns this scope with a timeout of at most `timeout_s`."""
+        return RegisterScope(self.store, self.prefix, min(timeout_s, self.timeout_s))
+
+    async def read(self, key: str, *, stale: bool = False) -> Register:
+        """Returns a register. Raises NoMajority."""
+        return await self.store.read(self.prefix + key, stale=stale, timeout_s=self.timeout_s)
+
+    async def write(self, key: str, value: bytes | None, if_version: int) -> WriteResult:
+        """Makes a new compare-and-set. Raises NoMajority, OutcomeUnknown."""
+        write = RegisterWrite(value, if_version, os.urandom(WRITE_ID_BYTES))
+        return await self.store.compare_and_set(self.prefix + key, write, timeout_s=self.timeout_s)
+
+    async def wait_for_change(self, key: str, version: int, timeout_s: float) -> Register | None:
+        """Returns a state newer than `version`; None after `timeout_s`, which may be infinite."""
+        deadline = clock.monotonic() + timeout_s
+        while (left_s := deadline - clock.monotonic()) > 0:
+            changed = await self.store.wait_for_change(
+                self.prefix + key, version, timeout_s=min(left_s, WAIT_MAX_S)
+            )
+            if changed is not None:
+                return changed
+        return None
+
+    async def list_keys(self, prefix: str) -> list[str]:
+        """Returns the keys with a prefix, sorted. Raises NoMajority."""
+        keys = await self.store.list_keys(self.prefix + prefix, timeout_s=self.timeout_s)
+        return [key.removeprefix(self.prefix) for key in keys]
+
+
+class ConflictRetries:
+    """Limits and spreads the attempts of a writer that loses against others."""
+
+    def __init__(self, name: str, timeout_s: float) -> None:
+        self._name, self._timeout_s = name, timeout_s
+        self._began = clock.monotonic()
+        self.count = 0
+
+    def lost(self) -> float:
+        """Counts a lost attempt; returns seconds to pause. Raises Conflict when time is over."""
+        self.count += 1
+        if self.count > 1 and clock.monotonic() - self._began > self._timeout_s:
+            raise Conflict(
+                f"Other writers of {self._name!r} were first {self.count} times in "
+                f"{self._timeout_s:g} s. Nothing was changed; try again, or use fewer writers.",
+                key=self._name,
+            )
+        return random.uniform(0, 0.002 * min(self.count - 1, 25))
+
+
+async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Runs calls side by side. Raises the first error, but only when none is running any more."""
+    results = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results

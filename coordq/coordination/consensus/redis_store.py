@@ -1,0 +1,164 @@
+"""Registers in the namespace's own Redis: the store of `client.consensus` without a setting.
+
+One server orders all calls, so they are linearizable as long as it keeps what it has confirmed.
+Each script therefore checks that the server is alone and has an append-only file. The store is as
+durable as that file: with `appendfsync everysec`, as on the embedded server, a crash can undo the
+writes of the last two seconds. `fake://` is accepted unchecked, for unit tests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.coordination.consensus.model import (
+    KEPT_WRITE_IDS,
+    ConsensusStatus,
+    Register,
+    RegisterWrite,
+    VoterStatus,
+    WriteResult,
+    check_value_size,
+    outcome_unknown,
+)
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Argument, Call
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import CoordqError, InvalidSetting, NoMajority, RedisFull, UnsafeServer
+
+PAGE_KEYS: Final = 1000
+POLL_MIN_S: Final = 0.002
+POLL_MAX_S: Final = 0.1
+_NEVER_ALONE: Final = {"sentinel": "a Sentinel monitors it", "cluster": "it is part of a Cluster"}
+
+
+class RedisStore:
+    """A `ConsensusStoreProtocol` with one voter. Calls also raise UnsafeServer and RedisFull."""
+
+    def __init__(self, address: RedisURL) -> None:
+        self._address = address
+        self._engine = AsyncEngine(address, redis_timeout_s=None, name="coordq:consensus")
+        self._is_greeted = False
+        self._greeting = asyncio.Lock()
+
+    @asynccontextmanager
+    async def _request(self, timeout_s: float) -> AsyncIterator[None]:
+        """Connects on first use, and ends the block with NoMajority after `timeout_s`."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                async with self._greeting:
+                    if not self._is_greeted:
+                        await self._engine.greet()
+                        self._is_greeted = True
+                yield
+        except TimeoutError:
+            raise NoMajority(
+                f"The Redis at {self._address.shown}, which is the consensus store, did not answer "
+                f"within {timeout_s:.3g} s. Check that it runs.",
+                url=self._address.shown,
+            ) from None
+
+    async def _run(self, script: str, key: str, *args: Argument, stale: bool = False) -> Register:
+        """Runs a script that returns a register. stale: any server will do."""
+
+        def read(reply: Any) -> Register:
+            refusal, data = reply
+            if refusal:
+                raise self._unsafe(refusal.decode())
+            return Register.decode(data, key=key)
+
+        verify = not stale and self._address.kind != "fake"
+        if verify and self._address.kind in _NEVER_ALONE:
+            raise self._unsafe(_NEVER_ALONE[self._address.kind])
+        return await self._engine.run(Call(script, 0, (int(verify), key, *args), read))
+
+    def _unsafe(self, reason: str) -> UnsafeServer:
+        return UnsafeServer(
+            f"The Redis at {self._address.shown} cannot be the consensus store, because {reason}: "
+            "a failover or a restart could undo a decision. Set COORDQ_CONSENSUS to an etcd "
+            "cluster (etcd://a,b,c), or use a single server with `appendonly yes`.",
+            url=self._address.shown,
+        )
+
+    async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
+        async with self._request(timeout_s):
+            return await self._run("consensus/read_register", key, 0, stale=stale)
+
+    async def compare_and_set(
+        self, key: str, write: RegisterWrite, *, timeout_s: float
+    ) -> WriteResult:
+        check_value_size(key, write)
+        is_sent = False
+        try:
+            async with self._request(timeout_s):
+                register = await self._run("consensus/read_register", key, 0)
+                if register.version == write.if_version:
+                    is_sent, data = True, write.apply(register).encode()
+                    register = await self._run(
+                        "consensus/compare_and_set", key, write.if_version, data
+                    )
+        except CoordqError as error:
+            if is_sent and not isinstance(error, RedisFull):
+                raise outcome_unknown(key, error.message) from None
+            raise
+        outcome = write.outcome(register)
+        if outcome == "unknown" and is_sent:
+            raise outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
+        return WriteResult(outcome == "written", register)
+
+    async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
+        pause_s = POLL_MIN_S
+        with suppress(NoMajority):
+            async with self._request(timeout_s):
+                while True:
+                    register = await self._run("consensus/read_register", key, version)
+                    if register.version > version:
+                        return register
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, POLL_MAX_S)
+        return None
+
+    async def list_keys(self, prefix: str, *, timeout_s: float) -> list[str]:
+        index = keys.registers(keys.root(self._address.namespace, 0))
+        found: list[bytes] = []
+        end = b"(" + prefix.encode() + b"\xff"  # no UTF-8 has this byte
+        async with self._request(timeout_s):
+            await self._run("consensus/read_register", "", 0)  # refuses an unsafe server
+            while page := await self._engine.execute(
+                0,
+                *("ZRANGEBYLEX", index, b"(" + found[-1] if found else f"[{prefix}", end),
+                *("LIMIT", 0, PAGE_KEYS),
+            ):
+                found += page
+        return [key.decode(errors="replace") for key in found]
+
+    async def status(self, *, timeout_s: float) -> ConsensusStatus:
+        shown, began = self._address.shown, clock.monotonic()
+        try:
+            await self.read("", timeout_s=timeout_s)
+        except NoMajority:
+            voter = VoterStatus(shown, "", "unreachable")
+        else:
+            took_ms = 1000 * (clock.monotonic() - began)
+            voter = VoterStatus(shown, "", "voting", round_trip_ms=took_ms)
+        return ConsensusStatus("redis", shown, (voter,), 1, has_majority=voter.state == "voting")
+
+    async def change_voters(
+        self,
+        *,
+        add: str | None = None,
+        remove: Sequence[str] = (),
+        timeout_s: float,
+    ) -> None:
+        raise InvalidSetting(
+            "Only etcd has voters to change, and this store is the namespace's Redis. Set "
+            "COORDQ_CONSENSUS or --consensus to etcd://a,b,c.",
+            code="no-consensus-store",
+        )
+
+    async def close(self) -> None:
+        await self._engine.close()

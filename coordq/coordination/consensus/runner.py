@@ -1,0 +1,31 @@
+"""Runs the calls of `client.consensus`, its groups, logs and terms on shared connections."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from coordq.coordination.consensus.store_connections import StoreConnections
+from coordq.engine.async_loop_runner import AsyncLoopRunner
+from coordq.engine.loop_local import LoopLocal
+from coordq.engine.redis_url import RedisURL
+
+R = TypeVar("R")
+
+
+class AsyncConsensusRunner:
+    """Gives each call the connections of the event loop that it runs on."""
+
+    def __init__(self, redis: RedisURL) -> None:
+        self._loop = AsyncLoopRunner()
+        self._connections = LoopLocal(lambda: StoreConnections(redis))
+
+    async def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
+        """Returns the result of `work`. Raises ClientClosed."""
+        return await self._loop.run(lambda: self._connections.get().run(work))
+
+    async def close(self) -> None:
+        """Resigns all terms, and disconnects."""
+        await self._loop.close(self._connections.close)

@@ -1,0 +1,119 @@
+"""What `client.consensus` keeps for one event loop: stores, candidates, and the ends of logs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.election.campaign import Election, LeaderLease, LeaderObserver
+from coordq.coordination.consensus.log.slots import LogSlots
+from coordq.coordination.consensus.log.writer import LogWriter
+from coordq.coordination.consensus.model import ConsensusStoreProtocol
+from coordq.coordination.consensus.open_store import open_store
+from coordq.coordination.consensus.prefixed_store import RegisterScope, gather_all
+from coordq.coordination.consensus.redis_store import RedisStore
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import ClientClosed, InvalidSetting
+
+T = TypeVar("T")
+OWN_REDIS: Final = "redis"
+"""In place of a URL: the store is the namespace's Redis."""
+REMEMBERED_NAMES: Final = 4096
+"""How many logs, and elections, are cached. A dropped one costs a search, or a longer wait."""
+
+
+class ScopeAddress(NamedTuple):
+    """Where the registers of a group are."""
+
+    url: str | None
+    """That of etcd, or OWN_REDIS; None if only etcd will do, and none is configured."""
+    prefix: str
+    timeout_s: float
+
+    def __repr__(self) -> str:
+        return f"ScopeAddress({self.prefix!r})"  # the URL may hold a password
+
+
+class StoreConnections:
+    """Opens stores when they are needed, and ends all that uses them when it is closed."""
+
+    def __init__(self, redis: RedisURL) -> None:
+        self._redis = redis
+        self._stores: dict[str, ConsensusStoreProtocol] = {}
+        self._elections: dict[object, Election] = {}
+        self._calls: set[asyncio.Future[object]] = set()
+        self._tasks = BackgroundTasks()
+        self._is_closed = False
+        self.log = lru_cache(REMEMBERED_NAMES)(self._new_log)
+        self.observer = lru_cache(REMEMBERED_NAMES)(self._new_observer)
+
+    def scope(self, address: ScopeAddress) -> RegisterScope:
+        """Returns the registers at an address.
+
+        Raises InvalidSetting (no-consensus-store), InvalidInput (invalid-url).
+        """
+        if address.url is None:
+            raise InvalidSetting(
+                "This needs etcd. Set COORDQ_CONSENSUS or connect(consensus=...) to its address; "
+                "`coordq consensus dev` starts one on this machine.",
+                code="no-consensus-store",
+            )
+        if address.url not in self._stores:
+            is_redis = address.url == OWN_REDIS
+            store = RedisStore(self._redis) if is_redis else open_store(address.url)
+            self._stores[address.url] = store
+        return RegisterScope(self._stores[address.url], address.prefix, address.timeout_s)
+
+    def _new_log(self, address: ScopeAddress, name: str) -> LogWriter:
+        return LogWriter(LogSlots(self.scope(address), name), self._tasks)
+
+    def _new_observer(self, _address: ScopeAddress, name: str) -> LeaderObserver:
+        return LeaderObserver(name)
+
+    async def run(self, work: Callable[[StoreConnections], Awaitable[T]]) -> T:
+        """Runs one call of the client. Raises ClientClosed if `close` comes before its end."""
+        if self._is_closed:
+            raise ClientClosed("The client is closed. Connect again.")
+        call: asyncio.Future[Any] = BackgroundTasks.start_awaited(work(self))
+        self._calls.add(call)
+        try:
+            result: T = await call
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if caller is None or caller.cancelling():
+                raise
+            raise ClientClosed(
+                "The client was closed during the call. A write may have taken effect."
+            ) from None
+        finally:
+            self._calls.discard(call)
+        return result
+
+    async def campaign(
+        self, token: object, election: Election, epoch_floor: int, timeout_s: float | None
+    ) -> LeaderLease:
+        """Campaigns. The caller chooses `token`, so it can resign even if it is interrupted."""
+        self._elections[token] = election
+        return await election.campaign(epoch_floor=epoch_floor, timeout_s=timeout_s)
+
+    async def resign(self, token: object) -> None:
+        """Ends a campaign or term, if it is one of this loop."""
+        if election := self._elections.get(token):
+            try:
+                await election.resign()
+            finally:
+                if not self._is_closed:  # else `close` has interrupted this, and resigns itself
+                    self._elections.pop(token, None)
+
+    async def close(self) -> None:
+        """Interrupts calls, resigns all terms, and disconnects."""
+        self._is_closed = True
+        for call in self._calls:
+            call.cancel()
+        await asyncio.gather(*self._calls, return_exceptions=True)
+        await self._tasks.close()
+        await gather_all(election.resign() for election in self._elections.values())
+        await gather_all(store.close() for store in self._stores.values())

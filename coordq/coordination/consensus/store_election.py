@@ -1,0 +1,222 @@
+"""Leader election through a consensus store: the store chooses, and Redis is told.
+
+A supervisor campaigns only while Redis answers it. A term ends when its lease in the store ends,
+when Redis has not confirmed it for a lease, or when a shard refuses its epoch, as each does after
+a failover. The supervisor then resigns, so the next epoch again needs a majority of the voters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.coordination.consensus.election.campaign import Election, LeaderLease
+from coordq.coordination.consensus.fleet_store import TIMEOUT_S, FleetStore
+from coordq.coordination.consensus.majority_guard import MajorityGuard
+from coordq.coordination.consensus.open_store import open_store
+from coordq.coordination.consensus.prefixed_store import RegisterScope
+from coordq.coordination.consensus.store_url import parse_store_url
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.engine.redis_errors import wrong_store
+from coordq.errors import CoordqError, StaleEpoch, WrongConsensusStore
+from coordq.fleet.supervisor.calls import Leader, LeaderCandidate, get_leader
+from coordq.fleet.supervisor.election_mode import ShardEpoch, confirm_leader, register_candidate
+from coordq.fleet.supervisor.leader_election import (
+    CALL_TIMEOUT_LEASES,
+    RENEWALS,
+    RETRY_S,
+    LeaderCallbacks,
+    LeaderElection,
+)
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+
+T = TypeVar("T")
+PERIOD_MAX_S: Final = 1.0
+"""However long the lease is, an emptied shard is bound again after this time."""
+VOTERS_EVERY_S: Final = 5.0
+
+
+class StoreElection(LeaderElection):
+    """Campaigns for one supervisor in the store at `url`. Raises InvalidInput (invalid-url)."""
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        url: str,
+        *,
+        candidate: LeaderCandidate,
+        callbacks: LeaderCallbacks,
+    ) -> None:
+        super().__init__(engine, candidate=candidate, callbacks=callbacks)
+        self._url = parse_store_url(url)
+        self._store = open_store(url)
+        self._store_id = ""
+        self._fleet = FleetStore(engine, lambda work: work(self._store))
+        scope = RegisterScope(self._store, self._fleet.key(""), TIMEOUT_S)
+        self._election = Election(
+            scope, "supervisors", holder=candidate.name, lease_s=self._lease_s
+        )
+        self._guard = MajorityGuard(engine, url, name=candidate.name)
+        self._period_s = min(self._lease_s / RENEWALS, PERIOD_MAX_S)
+
+    async def run(self) -> None:
+        """Campaigns for ever, and leads while elected."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._guard.run())
+            group.create_task(self._follow_voters())
+            while True:
+                try:
+                    if (lease := await self._campaign_while_redis_answers()) is not None:
+                        await self._lead_with(lease)
+                except CoordqError as error:
+                    self._cannot_lead(error)
+                await self._election.resign()
+                await asyncio.sleep(self._period_s if self.problem else RETRY_S)
+
+    async def resign(self) -> None:
+        """Hands over to a stand-by, and disconnects from the store."""
+        await super().resign()
+        await self._election.resign()
+        await self._store.close()
+
+    async def _follow_voters(self) -> None:
+        """Keeps the address up to date that a leader announces in Redis."""
+        while True:
+            with suppress(CoordqError):  # the campaign reports it
+                status = await self._store.status(timeout_s=TIMEOUT_S)
+                voters = {one.address for one in status.voters if one.state != "catching-up"}
+                if status.has_majority and voters != set(self._url.addresses):
+                    self._url = self._url.with_addresses(sorted(voters))
+            await asyncio.sleep(VOTERS_EVERY_S)
+
+    async def _ask(self, call: Call[T]) -> T | None:
+        """Returns the reply, or None without one. Raises StaleEpoch, WrongConsensusStore."""
+        try:
+            async with asyncio.timeout(max(1.0, self._lease_s * CALL_TIMEOUT_LEASES)):
+                reply = await self._engine.run(call)
+        except (StaleEpoch, WrongConsensusStore):
+            raise
+        except (CoordqError, TimeoutError) as error:
+            if call.shard == 0:
+                self._outage.failed(error)
+            return None
+        if call.shard == 0:
+            self._answered_at = clock.monotonic()
+            self._outage.answered()
+        return reply
+
+    # -- as a stand-by -------------------------------------------------------------------------
+
+    async def _campaign_while_redis_answers(self) -> LeaderLease | None:
+        shards = await self._register()
+        if not shards:
+            return None
+        campaign = BackgroundTasks.start_awaited(self._win(shards))
+        watch = BackgroundTasks.start_awaited(self._watch_redis())
+        try:
+            await asyncio.wait((campaign, watch), return_when=asyncio.FIRST_COMPLETED)
+            return campaign.result() if campaign.done() else watch.result()
+        finally:
+            campaign.cancel()
+            watch.cancel()
+            await asyncio.gather(campaign, watch, return_exceptions=True)
+
+    async def _register(self) -> list[ShardEpoch]:
+        """Returns the shards that answer; none unless shard 0 does."""
+        candidate, shards = self._candidate_now(), range(self._engine.shards)
+        found = await asyncio.gather(*(self._ask(register_candidate(n, candidate)) for n in shards))
+        return [shard for shard in found if shard] if found[0] else []
+
+    async def _win(self, shards: list[ShardEpoch]) -> LeaderLease:
+        await self._read_store_id()
+        for shard in shards:
+            if shard.store_id not in ("", self._store_id):
+                raise wrong_store(shard.url)
+        self.problem = ""
+        lease = await self._election.campaign(epoch_floor=max(shard.epoch for shard in shards))
+        await self._read_store_id()  # the store may have been replaced during the wait
+        return lease
+
+    async def _read_store_id(self) -> None:
+        self._store_id = await self._fleet.read_id(create=True)
+
+    async def _watch_redis(self) -> None:
+        """Keeps this supervisor listed, and returns when Redis does not answer."""
+        while True:
+            await asyncio.sleep(self._period_s)
+            if not await self._register() or (status := await self._ask(get_leader())) is None:
+                return
+            if status.leader is None or status.leader.name == self._candidate.name:
+                self.leader = None
+            else:
+                self._log_leader(status.leader)
+
+    # -- as the leader -------------------------------------------------------------------------
+
+    async def _lead_with(self, lease: LeaderLease) -> None:
+        name, settings = self._candidate.name, self._candidate.settings
+        term = LeadershipTerm(self._engine, name=name, epoch=lease.epoch, store=self._fleet)
+        self.leader = Leader(name, lease.epoch, self._candidate.lease_ms, clock.now_ms(), settings)
+        confirmed = [asyncio.Event() for _ in range(term.shards)]
+        await self._run_term(
+            term,
+            self._end_with_lease(term),
+            self._begin_when_confirmed(term, confirmed),
+            *(self._keep_confirming(term, lease, *shard) for shard in enumerate(confirmed)),
+        )
+        self.leader = None
+
+    async def _end_with_lease(self, term: LeadershipTerm) -> None:
+        await self._election.wait_until_lost()
+        term.end("its lease in the consensus store has ended")
+
+    async def _begin_when_confirmed(
+        self, term: LeadershipTerm, confirmed: list[asyncio.Event]
+    ) -> None:
+        """Waits for shard 0, and for the others one lease at most."""
+        await confirmed[0].wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._lease_s):
+                for shard in confirmed:
+                    await shard.wait()
+        if not term.reason:
+            await self._callbacks.begin(term)
+
+    async def _keep_confirming(
+        self, term: LeadershipTerm, lease: LeaderLease, shard: int, confirmed: asyncio.Event
+    ) -> None:
+        confirmed_at = clock.monotonic()
+        while shard or clock.monotonic() - confirmed_at < self._lease_s:
+            try:
+                is_confirmed = await self._confirm(lease, shard)
+            except (StaleEpoch, WrongConsensusStore) as error:
+                term.end(f"shard {shard}: {error}")
+                return
+            if is_confirmed:
+                confirmed_at = clock.monotonic()
+                confirmed.set()
+            await asyncio.sleep(self._period_s if is_confirmed else RETRY_S)
+        term.end(f"Redis has not confirmed it for {format_duration(self._lease_s * 1000)}")
+
+    async def _confirm(self, lease: LeaderLease, shard: int) -> bool:
+        found = await self._ask(register_candidate(shard, self._candidate_now()))
+        # In this order: the server that has answered was a primary before anybody else could lead.
+        left_ms = math.floor(lease.remaining_s * 1000)
+        if found is None or not left_ms:
+            return False
+        call = confirm_leader(
+            shard,
+            replace(self._candidate, lease_ms=left_ms),
+            epoch=lease.epoch,
+            server=found.server,
+            store_id=self._store_id,
+            url=self._url.shown,
+        )
+        return bool(await self._ask(call))

@@ -1,0 +1,1 @@
+"""Gossip between workers, supervisors and clients, which needs no Redis."""

@@ -1,0 +1,26 @@
+# Generated from ../seeds.py by scripts/generate_sync_client.py: do not edit.
+"""Finds the gossip addresses of supervisors and workers in Redis."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coordq.base.addresses import parse_seeds
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
+
+
+def find_seeds(engine: Engine, *, limit: int = 1000) -> dict[str, str]:
+    """Gossip addresses by name, of the `limit` supervisors and workers that Redis heard last."""
+    root, found = keys.root(engine.namespace, 0), {}
+    for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):
+        listed = engine.execute(0, "ZREVRANGE", index(root), 0, limit - 1)
+        for names in chunks([name.decode(errors="replace") for name in listed], 100):
+            infos = engine.execute(0, "MGET", *(key_of(root, name) for name in names))
+            for name, info in zip(names, infos, strict=True):
+                with suppress(*READ_ERRORS):
+                    (found[name],) = parse_seeds(read_json(info or b"{}")["gossip"])
+    return found

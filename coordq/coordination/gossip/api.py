@@ -1,0 +1,131 @@
+"""`client.gossip`: who is alive, and small messages, from member to member without Redis."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Final, Self
+
+from coordq.base import clock, settings
+from coordq.base.addresses import parse_seeds
+from coordq.coordination.gossip.client_member import ClientMember, check_metadata
+from coordq.coordination.gossip.local_member import LocalMember, encode_broadcast
+from coordq.coordination.gossip.model import GossipEvent, GossipMember
+from coordq.coordination.gossip.node import GossipSubscription
+from coordq.coordination.gossip.seed_reader import read_seeds
+from coordq.engine.async_concurrency import run_in_thread, sleep
+from coordq.engine.redis_url import RedisURL, parse
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+POLL_S: Final = 0.05
+
+
+class AsyncGossipAPI:
+    """The client as a gossip member: it joins with its first call, and leaves when it is closed.
+
+    The seeds are `connect(gossip=)`, else COORDQ_GOSSIP. Without both it asks Redis for them: in
+    the first call, and in the background once all workers and supervisors are gone. Nothing else
+    needs Redis. All methods raise GossipUnreachable if no seed answers, and InvalidSetting without
+    a key or without the extra `gossip`.
+    """
+
+    def __init__(self, redis: RedisURL, seeds: str | None = None) -> None:
+        given = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
+        self._member = ClientMember(
+            lambda: LocalMember.join_as_client(redis.namespace, given, lambda: read_seeds(redis))
+        )
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine.address, client.gossip_seeds)
+
+    async def join(self) -> str:
+        """Joins now, if it has not yet, and returns the name of this client's member."""
+        return (await self._joined()).node.name
+
+    async def members(
+        self, *, zone: str | None = None, capability: str | None = None, gone: bool = False
+    ) -> list[GossipMember]:
+        """Returns the members that are alive or suspected, this client included, sorted by name.
+
+        zone, capability: only members that have it.
+        gone: also the workers and supervisors that this client saw die or leave in the last hour.
+        """
+        return (await self._joined()).members(zone=zone, capability=capability, gone=gone)
+
+    def events(self, *, timeout: float | None = None) -> AsyncIterator[GossipEvent]:
+        """Yields changes of other members, and their broadcasts, from this call on.
+
+        A client that has not joined yet does so when the iteration begins. A consumer that falls
+        4,096 events behind gets `events-lost`, and should read `members` again.
+
+        timeout: seconds after which the iteration ends; None: never. Raises InvalidOption
+        (invalid-time).
+        """
+        timeout_s, member = arguments.timeout("timeout", timeout), self._member.joined
+        subscription = None if member is None else member.node.subscribe()
+        return self._read(subscription, math.inf if timeout_s is None else timeout_s)
+
+    async def broadcast(self, data: bytes | str) -> None:
+        """Sends up to 256 bytes to all other members: at most once each, in no particular order.
+
+        Text is sent as UTF-8. Right after joining it waits until the others know the sender: 1 s,
+        and 1 s more for each 200 members. Raises PayloadTooLarge and InvalidInput
+        (invalid-message).
+        """
+        encoded = encode_broadcast(data)
+        member = await self._joined()
+        await run_in_thread(lambda: member.broadcast(encoded))
+
+    async def set_metadata(self, /, **changes: str | None) -> None:
+        """Sets entries of this client's metadata; None removes one. Later members get it too.
+
+        All keys and values together may have 512 bytes. Raises PayloadTooLarge and InvalidOption.
+        """
+        check_metadata(changes)
+        member = await self._joined()
+        await run_in_thread(lambda: member.update_metadata(changes))
+
+    async def close(self) -> None:
+        """Leaves. Closing the client does that."""
+        await run_in_thread(self._member.close)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def _joined(self) -> LocalMember:
+        return self._member.joined or await run_in_thread(self._member.join)
+
+    async def _read(
+        self, subscription: GossipSubscription | None, timeout_s: float
+    ) -> AsyncIterator[GossipEvent]:
+        subscription = subscription or (await self._joined()).node.subscribe()
+        deadline = clock.monotonic() + timeout_s
+        while True:
+            for event in await run_in_thread(subscription.pending_events):
+                yield event
+            if clock.monotonic() >= deadline:
+                return
+            await sleep(POLL_S)
+
+
+def connect_gossip_async(
+    seeds: str | None = None, *, namespace: str | None = None
+) -> AsyncGossipAPI:
+    """Returns the API of `client.gossip`, also while Redis is down. It joins on first use.
+
+    seeds: HOST:PORT,HOST:PORT. Default: COORDQ_GOSSIP, or those that the Redis of COORDQ_URL knows.
+    namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.
+
+    Raises InvalidOption, InvalidInput (invalid-name, invalid-url).
+    """
+    return AsyncGossipAPI(parse(namespace=namespace), seeds)

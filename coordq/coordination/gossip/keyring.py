@@ -1,0 +1,100 @@
+"""The keys of gossip: from the file COORDQ_GOSSIP_KEY_FILE, or else from COORDQ_GOSSIP_KEY.
+
+Both hold one key, which encrypts. During a rotation `next:KEY` or `previous:KEY` follows, which
+only decrypts. So the text itself says how far a rotation has come.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import secrets
+import stat
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from coordq.base import settings
+from coordq.errors import InvalidSetting
+
+KEY_BYTES: Final = 32
+_KEY: Final = r"([A-Za-z0-9+/]{43}=)"
+_KEYRING: Final = re.compile(rf"{_KEY}(?:\s+next:{_KEY}|\s+previous:{_KEY})?")
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Keyring:
+    """The keys of a member, in base64."""
+
+    current: str
+    next: str = ""
+    previous: str = ""
+
+    @property
+    def keys(self) -> list[bytes]:
+        """All keys; the first one encrypts."""
+        given = filter(None, (self.current, self.next, self.previous))
+        return list(dict.fromkeys(map(base64.b64decode, given)))
+
+    @property
+    def rotating(self) -> bool:
+        """Whether a rotation has begun and not ended."""
+        return bool(self.next or self.previous)
+
+    def advance(self) -> Keyring:
+        """One step of a rotation. Members that are one step apart understand each other."""
+        if self.next:
+            return Keyring(self.next, previous=self.current)
+        return Keyring(self.current, next="" if self.previous else new_key())
+
+
+def new_key() -> str:
+    """A random key in base64."""
+    return base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode()
+
+
+def key_file() -> Path | None:
+    """The file with the keys, if one is set."""
+    name = settings.get("GOSSIP_KEY_FILE")
+    return Path(name).expanduser().absolute() if name else None
+
+
+def read_keyring(file: Path | None) -> Keyring:
+    """The keys in `file`, or without one those in COORDQ_GOSSIP_KEY. Raises InvalidSetting."""
+    try:
+        text = file.read_text(errors="replace") if file else settings.get("GOSSIP_KEY")
+    except OSError as error:
+        raise InvalidSetting(  # without the name: it may be a key in the wrong variable
+            f"The file in COORDQ_GOSSIP_KEY_FILE cannot be read: {error.strerror}. Correct it."
+        ) from None
+    if text is None:
+        raise InvalidSetting(
+            "Gossip needs a key: make one with `coordq fleet gossip key`, and give it to all "
+            "members in COORDQ_GOSSIP_KEY, or in the file that COORDQ_GOSSIP_KEY_FILE names."
+        )
+    if not (found := _KEYRING.fullmatch(text.strip())):
+        raise InvalidSetting(
+            f"{file or 'COORDQ_GOSSIP_KEY'} holds no gossip key, which is {KEY_BYTES} bytes in "
+            "base64. Make one with `coordq fleet gossip key`."
+        )
+    return Keyring(*found.groups(""))
+
+
+def write_keyring(file: Path, keyring: Keyring) -> None:
+    """Replaces the file in one step, with the same owner and mode. Raises OSError."""
+    file = file.resolve()
+    before = file.stat()
+    lines = {"": keyring.current, "next:": keyring.next, "previous:": keyring.previous}
+    descriptor, name = tempfile.mkstemp(dir=file.parent)
+    try:
+        with os.fdopen(descriptor, "w") as new:
+            os.fchown(descriptor, before.st_uid, before.st_gid)
+            os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
+            new.writelines(f"{label}{key}\n" for label, key in lines.items() if key)
+            new.flush()
+            os.fsync(descriptor)
+        Path(name).replace(file)
+    finally:
+        Path(name).unlink(missing_ok=True)

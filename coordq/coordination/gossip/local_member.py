@@ -1,0 +1,307 @@
+"""The gossip member that a worker, supervisor or client runs. It needs no Redis.
+
+Beside its node it has two threads. One reads events, answers queries and follows the key file. The
+other joins seeds and dead members again, so that the sides of a partition find each other.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import logging
+import os
+import random
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import astuple, dataclass
+from itertools import pairwise
+from typing import Final, Self
+
+from coordq.base import clock
+from coordq.base.addresses import LOOPBACK, local_host_towards, resolve_seed
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.wording import join_names
+from coordq.coordination.gossip.keyring import key_file, read_keyring
+from coordq.coordination.gossip.model import (
+    BROADCAST_BYTES_MAX,
+    GossipDatagram,
+    GossipEvent,
+    GossipMember,
+)
+from coordq.coordination.gossip.node import GossipNode, GossipSubscription, kinship_version
+from coordq.errors import CoordqError, GossipUnreachable, InvalidInput, PayloadTooLarge
+
+KEY_FILE_S: Final = 0.5
+REJOIN_S: Final = 5.0
+JOIN_AT_ONCE: Final = 3
+REJOINING_MAX: Final = 16
+"""About this many members try to rejoin in a round, as in Serf: a join sends the whole list."""
+SEED_ROUNDS: Final = (0, 1, 8, 32, 128)
+"""A client tries its first seed, then ever more at once."""
+SPREAD_S: Final = 1.0
+"""About how long news takes to reach all members."""
+PASSED_ON_PER_S: Final = 200
+"""How many members a client that has joined passes on in a second, before any broadcast."""
+RESEND_S: Final = 0.25
+GONE_MAX: Final = 1000
+GONE_S: Final = 3600.0
+"""How long a worker or supervisor that is dead or has left is remembered."""
+_QUERY: Final = b"report?"
+
+FindSeeds = Callable[[], Sequence[str]]
+
+_log = logging.getLogger("coordq.gossip")
+
+
+@dataclass(frozen=True, slots=True)
+class MemberReport:
+    """The answer of a member to a query."""
+
+    key_ids: list[str]
+    kinship_version: str
+    probes: int
+    tcp_probes: int
+    """How many of its probes were answered over TCP, after UDP had brought no answer."""
+
+
+class LocalMember:
+    """A running member. Calls block; threads may share it. Raises as `GossipNode` does."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        namespace: str,
+        bind: str,
+        advertise: str = "",
+        metadata: Mapping[str, str],
+    ) -> None:
+        self.key_file = key_file()
+        keys = read_keyring(self.key_file).keys
+        self.node = GossipNode(
+            name, namespace=namespace, keys=keys, bind=bind, advertise=advertise, metadata=metadata
+        )
+        self._pid = os.getpid()
+        self._metadata = dict(metadata)
+        self._seeds: tuple[str, ...] = ()
+        self._find_seeds: FindSeeds | None = None
+        self._gone: dict[str, tuple[float, GossipMember]] = {}
+        self._reports: dict[str, MemberReport] | None = None
+        self._may_broadcast_at = clock.monotonic() + SPREAD_S
+        self._broadcast_at = float("-inf")
+        self._lock = threading.Lock()
+        self._closed, self._new_seeds = threading.Event(), threading.Event()
+        events = self.node.subscribe(KEY_FILE_S)
+        self._threads = [
+            BackgroundTasks.start_thread(self._repeat, step, name="coordq-gossip")
+            for step in (lambda: self._listen(events), self._rejoin)
+        ]
+        atexit.register(self.close)
+
+    @classmethod
+    def join_as_client(
+        cls, namespace: str, seeds: Sequence[str], find_seeds: FindSeeds | None = None
+    ) -> Self:
+        """Joins on a free port of the interface that leads to the others.
+
+        find_seeds: without seeds it is asked now, and again whenever only clients are left.
+        Raises GossipUnreachable.
+        """
+        find_seeds = None if seeds else find_seeds
+        seeds = find_seeds() if find_seeds else seeds
+        if not seeds:
+            raise GossipUnreachable(
+                f"No worker or supervisor of namespace {namespace!r} gossips. Start them with "
+                "--gossip HOST:PORT, or name members in COORDQ_GOSSIP."
+            )
+        member = cls._join_any(namespace, [one for seed in seeds for one in resolve_seed(seed)])
+        if member is not None and member.node.address.startswith(LOOPBACK):
+            far = [one.address for one in member.members() if not one.address.startswith(LOOPBACK)]
+            if far:  # from loopback it would reach no other machine, and accuse their members
+                member.close()
+                member, seeds = cls._join_any(namespace, far), far
+        if member is None:
+            raise GossipUnreachable(
+                f"No gossip member answers at {join_names(list(seeds))}. Check that they run, that "
+                f"TCP gets through, and that they have this key and the namespace {namespace!r}."
+            )
+        member._on_joined(seeds, find_seeds)  # noqa: SLF001 - it is of this class
+        return member
+
+    def _on_joined(self, seeds: Sequence[str], find_seeds: FindSeeds | None) -> None:
+        busy_s = len(self.members()) / PASSED_ON_PER_S
+        self._may_broadcast_at = clock.monotonic() + SPREAD_S + busy_s
+        self._seeds, self._find_seeds = tuple(seeds), find_seeds
+
+    @classmethod
+    def _join_any(cls, namespace: str, addresses: Sequence[str]) -> Self | None:
+        for first, end in pairwise(SEED_ROUNDS):
+            hosts = {address: local_host_towards(address) for address in addresses[first:end]}
+            for host in dict.fromkeys(filter(None, hosts.values())):
+                name, bind = f"client.{os.getpid()}-{secrets.token_hex(4)}", f"{host}:0"
+                member = cls(name, namespace=namespace, bind=bind, metadata={"kind": "client"})
+                member.node.join([address for address in hosts if hosts[address] == host])
+                if len(member.members()) > 1:  # also if it timed out waiting for another seed
+                    return member
+                member.close()
+        return None
+
+    def set_seeds(self, seeds: Iterable[str]) -> None:
+        """Sets the addresses that it joins, in the background, while they are no live members."""
+        self._seeds = tuple(seeds)
+        self._new_seeds.set()
+
+    def members(
+        self, *, zone: str | None = None, capability: str | None = None, gone: bool = False
+    ) -> list[GossipMember]:
+        """The live members, by name. gone: also workers and supervisors that it saw end."""
+        since = clock.monotonic() - GONE_S
+        known = {one.name: one for at, one in self._gone.copy().values() if gone and at > since}
+        known |= {one.name: one for one in self.node.members()}
+        return [
+            one
+            for _, one in sorted(known.items())
+            if zone in (None, one.zone) and capability in (None, *one.capabilities)
+        ]
+
+    def update_metadata(self, changes: Mapping[str, str | None]) -> None:
+        """Sets entries of its metadata; None removes one. Raises PayloadTooLarge."""
+        with self._lock:
+            merged = {**self._metadata, **changes}
+            metadata = {key: value for key, value in merged.items() if value is not None}
+            if metadata != self._metadata:
+                self.node.set_metadata(metadata)
+                self._metadata = metadata
+
+    def broadcast(self, data: bytes) -> None:
+        """Queues data for all others. Waits until they know this member, or they would drop it."""
+        self._closed.wait(self._may_broadcast_at - clock.monotonic())
+        self.node.broadcast(data)
+        self._broadcast_at = clock.monotonic()
+
+    def query(
+        self, timeout_s: float, *, accept: Callable[[MemberReport], bool] = lambda _: True
+    ) -> tuple[dict[str, MemberReport], list[GossipMember]]:
+        """Asks each live member by UDP until its report is accepted; one query runs at a time.
+
+        Returns the reports by name, and the members without an accepted one. Workers and
+        supervisors that it saw die are among these: they may only be cut off.
+        """
+        deadline = clock.monotonic() + timeout_s
+        reports: dict[str, MemberReport] = {}
+        self._reports = reports
+        missing: list[GossipMember] = []
+        while True:
+            done = {self.node.name, *(name for name, one in reports.copy().items() if accept(one))}
+            known = {one.name: one for one in missing if one.kind != "client"}  # it may just die
+            known |= {one.name: one for one in self.members(gone=True)}
+            missing = [x for x in known.values() if x.name not in done and x.state != "left"]
+            if not missing or clock.monotonic() >= deadline:
+                self._reports = None
+                return reports.copy(), missing
+            for one in missing:
+                self.node.send(one.name, _QUERY)
+            self._closed.wait(RESEND_S)
+
+    def reload_keys(self) -> None:
+        """Takes the keys that the key file has now, if there is one. Raises InvalidSetting."""
+        if self.key_file is not None:
+            with self._lock:
+                self.node.set_keys(read_keyring(self.key_file).keys)
+
+    def close(self) -> None:
+        """Lets its last broadcast spread, and leaves. Does nothing in a forked process."""
+        if os.getpid() != self._pid:
+            return
+        atexit.unregister(self.close)
+        self._closed.wait(self._broadcast_at + SPREAD_S - clock.monotonic())
+        self._closed.set()
+        self._new_seeds.set()
+        self.node.close()
+        for thread in self._threads:
+            thread.join(KEY_FILE_S)
+
+    # -- its threads -------------------------------------------------------------------------------
+
+    def _repeat(self, step: Callable[[], None]) -> None:
+        """Repeats a step until the member is closed, and logs each new kind of failure once."""
+        failure = ""
+        while not self._closed.is_set():
+            try:
+                step()
+                failure = ""
+            except Exception as error:  # noqa: BLE001 - the next step may succeed
+                if not self._closed.wait(RESEND_S) and str(error) != failure:
+                    _log.warning("gossip: %s", failure := str(error))
+
+    def _listen(self, events: GossipSubscription) -> None:
+        until = clock.monotonic() + KEY_FILE_S
+        while clock.monotonic() < until:
+            heard = events.receive()
+            if isinstance(heard, GossipDatagram):
+                self._on_datagram(heard)
+            elif heard is not None:
+                self._remember(heard)
+        self.reload_keys()
+
+    def _remember(self, event: GossipEvent) -> None:
+        member = event.member
+        self._gone.pop(member.name, None)
+        if not member.live and member.kind != "client":
+            self._gone[member.name] = clock.monotonic(), member
+            if len(self._gone) > GONE_MAX:
+                del self._gone[next(iter(self._gone))]
+
+    def _on_datagram(self, datagram: GossipDatagram) -> None:
+        if datagram.data == _QUERY:
+            report = MemberReport(self.node.key_ids(), kinship_version(), *self.node.probe_counts())
+            self.node.send(datagram.sender, json.dumps(astuple(report)).encode())
+        elif (reports := self._reports) is not None:
+            with suppress(*READ_ERRORS):
+                ids, version, probes, by_tcp, *_ = read_json(datagram.data)
+                report = MemberReport(list(map(str, ids)), str(version), int(probes), int(by_tcp))
+                reports[datagram.sender] = report
+
+    def _rejoin(self) -> None:
+        self._new_seeds.wait(REJOIN_S * random.uniform(0.5, 1.5))
+        self._new_seeds.clear()
+        members = self.members(gone=True)
+        live = {one.address for one in members if one.live}
+        if random.random() * len(live) > REJOINING_MAX:
+            return
+        if self._find_seeds and all(one.kind == "client" for one in members if one.live):
+            with suppress(CoordqError):  # without Redis the last seeds stay
+                self._seeds = tuple(self._find_seeds())
+        seeds = list({one for seed in self._seeds for one in resolve_seed(seed)} - live)
+        dead = list({one.address for one in members if one.state == "dead"} - live - set(seeds))
+        chosen = random.sample(seeds, min(len(seeds), JOIN_AT_ONCE))
+        chosen += random.sample(dead, min(len(dead), 1))
+        if chosen and not self.node.join(chosen) and seeds and len(self.node.members()) == 1:
+            raise GossipUnreachable(
+                "no seed answers, so this member is alone and keeps trying. Check that others run, "
+                "that TCP gets through, and that all have the same key."
+            )
+
+
+def encode_broadcast(data: object) -> bytes:
+    """The bytes of a broadcast; text is UTF-8.
+
+    Raises InvalidInput (invalid-message) and PayloadTooLarge.
+    """
+    with suppress(UnicodeError):
+        data = data.encode() if isinstance(data, str) else data
+    if not isinstance(data, bytes):
+        raise InvalidInput(
+            f"A broadcast is bytes or valid Unicode text: encode this {type(data).__name__}.",
+            code="invalid-message",
+        )
+    if len(data) > BROADCAST_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"A broadcast may have {BROADCAST_BYTES_MAX} bytes, not {len(data):,}. Publish it on "
+            "the bus, or broadcast where it can be found."
+        )
+    return data

@@ -1,0 +1,268 @@
+"""One gossip member on the network. This is the only module that imports kinship.
+
+kinship implements SWIM (Das, Gupta and Motivala, 2002) with Lifeguard (Dadgar, Phillips and Currey,
+2018). It runs on a thread of its own that never takes the GIL, so a busy process still answers.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import Any, Final
+
+from coordq.base.addresses import parse_bind, parse_member_address, resolve_host
+from coordq.coordination.gossip.model import (
+    METADATA_BYTES_MAX,
+    GossipDatagram,
+    GossipEvent,
+    GossipEventKind,
+    GossipMember,
+)
+from coordq.errors import ClientClosed, InvalidOption, InvalidSetting, PayloadTooLarge
+from coordq.fleet.supervisor.membership.gossip_view import member_name
+
+TIMING: Final = {
+    # A member is probed by somebody once in an interval, on average. A suspect is declared dead
+    # after suspicion_mult * max(1, log10(members)) intervals: 2 s up to 10 members, 6 s at 1,000.
+    "probe_interval": 0.5,
+    "probe_timeout": 0.25,
+    "suspicion_mult": 4,
+    # News needs about log4(members) + ln(members) / 3 rounds: 6 at 300 members.
+    "gossip_interval": 0.1,
+    "gossip_nodes": 3,
+}
+CLIENT_TIMING: Final = TIMING | {"gossip_nodes": 64}
+"""A new member passes on all that it learned by joining before it sends a broadcast. A client may
+not stay long, so it sends the same number of packets in fewer rounds."""
+EVENTS_MAX: Final = 4096
+"""How many events wait for a consumer before the oldest are dropped."""
+JOIN_S: Final = 5.0
+LEAVE_S: Final = 1.0
+_DYNAMIC_PORTS: Final = range(49_152, 65_536)
+_KINDS: Final[dict[str, GossipEventKind]] = {
+    "MemberJoined": "member-joined",
+    "MemberUpdated": "member-updated",
+    "MemberSuspect": "member-suspect",
+    "MemberRecovered": "member-recovered",
+    "MemberDead": "member-dead",
+    "MemberLeft": "member-left",
+}
+
+
+@cache
+def _kinship() -> Any:
+    try:
+        import kinship
+    except ImportError as error:
+        raise InvalidSetting(
+            "Gossip needs the package kinship: pip install 'coordq[gossip]'."
+        ) from error
+    # By default it writes to stderr, between the lines of a JSON log.
+    logging.getLogger("kinship").addHandler(logging.NullHandler())
+    kinship.log_to_python()
+    return kinship
+
+
+def kinship_version() -> str:
+    """The installed version. Raises InvalidSetting if there is none."""
+    return str(_kinship().__version__)
+
+
+@contextmanager
+def _own_errors() -> Iterator[None]:
+    try:
+        yield
+    except _kinship().MetaTooLarge as error:
+        raise PayloadTooLarge(
+            f"The metadata of a gossip member may have {METADATA_BYTES_MAX} bytes in all. Nothing "
+            "was changed; store the data elsewhere, and set a reference."
+        ) from error
+    except (_kinship().KinshipClosed, StopIteration) as error:
+        raise ClientClosed("This gossip member is closed. Connect again.") from error
+
+
+class GossipNode:
+    """A started member, alone until it joins. Calls block; threads may share it.
+
+    bind: HOST:PORT or HOST:FIRST-LAST. advertise: HOST or HOST:PORT, if others reach it elsewhere.
+    keys: the first encrypts, all decrypt. Members of other namespaces are ignored.
+
+    Raises InvalidOption for an address that cannot be used, and InvalidSetting without kinship.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        namespace: str,
+        keys: Sequence[bytes],
+        bind: str,
+        advertise: str = "",
+        metadata: Mapping[str, str],
+    ) -> None:
+        self.name = member_name(name)
+        self._keys = tuple(keys)
+        self._cluster = _start(
+            bind,
+            advertise,
+            name=self.name,
+            cluster=f"coordq:{namespace}",
+            keys=list(keys),
+            meta=dict(metadata),
+            event_buffer=EVENTS_MAX,
+            join_retries=1,
+            **(CLIENT_TIMING if metadata.get("kind") == "client" else TIMING),
+        )
+        self.address: str = self._cluster.local.addr
+
+    def join(self, addresses: Sequence[str]) -> bool:
+        """Exchanges the lists of members with others, over TCP. Returns whether one answered."""
+        with _own_errors(), suppress(_kinship().JoinError, TimeoutError):
+            return bool(self._cluster.join(addresses, timeout=JOIN_S))
+        return False
+
+    def members(self) -> list[GossipMember]:
+        """The live members, this one included."""
+        with _own_errors():
+            return [_member(one) for one in self._cluster.members()]
+
+    def member(self, name: str) -> GossipMember | None:
+        """One member; one that is dead or has left is known for 30 s."""
+        with _own_errors():
+            found = self._cluster.member(name)
+        return None if found is None else _member(found)
+
+    def subscribe(self, wait_s: float = 0.0) -> GossipSubscription:
+        """Collects events from now on. wait_s: how long `receive` waits for one."""
+        with _own_errors():
+            return GossipSubscription(self._cluster.events(wait_s), _member(self._cluster.local))
+
+    def set_metadata(self, metadata: Mapping[str, str]) -> None:
+        """Replaces this member's metadata. Raises PayloadTooLarge."""
+        with _own_errors():
+            self._cluster.set_meta(metadata)
+
+    def broadcast(self, data: bytes) -> None:
+        """Queues data for all other members."""
+        with _own_errors():
+            self._cluster.broadcast(data)
+
+    def send(self, name: str, data: bytes) -> None:
+        """Sends up to 1,000 bytes to a live member, always by UDP; they may be lost."""
+        with _own_errors(), suppress(_kinship().NotAMember):
+            self._cluster.send(name, data)
+
+    def set_keys(self, keys: Sequence[bytes]) -> None:
+        """Replaces the keys while the member runs."""
+        if tuple(keys) == self._keys:
+            return
+        with _own_errors():
+            keyring = self._cluster.keyring
+            for key in keys:
+                keyring.install(key)
+            keyring.use(keys[0])
+            for key in set(self._keys) - set(keys):
+                keyring.remove(key)
+        self._keys = tuple(keys)
+
+    def key_ids(self) -> list[str]:
+        """Short hashes of the keys, which are no secret; the one that encrypts is first."""
+        with _own_errors():
+            first, *others = self._cluster.keyring.key_ids()
+        return [first, *sorted(others)]
+
+    def probe_counts(self) -> tuple[int, int]:
+        """How many probes it has sent, and how many of them were answered over TCP."""
+        with _own_errors():
+            stats = self._cluster.stats()
+        return stats.probes_sent, stats.tcp_ping_acks
+
+    def packets_received(self) -> int:
+        """How many packets it has received since it started."""
+        with _own_errors():
+            return int(self._cluster.stats().packets_received)
+
+    def close(self) -> None:
+        """Says that it leaves, for at most a second, and stops."""
+        with suppress(_kinship().KinshipClosed):
+            self._cluster.close(LEAVE_S)
+
+
+class GossipSubscription:
+    """The events of a node, for one consumer. Raises ClientClosed once the node is closed."""
+
+    def __init__(self, stream: Iterator[Any], local: GossipMember) -> None:
+        self._stream = stream
+        self._local = local
+
+    def receive(self) -> GossipEvent | GossipDatagram | None:
+        """What was heard next; None if nothing came in time."""
+        with _own_errors():
+            while (event := next(self._stream)) is not None:
+                if (value := self._to_value(event)) is not None:
+                    return value
+        return None
+
+    def pending_events(self) -> list[GossipEvent]:
+        """The events that have come since the last call."""
+        heard = zip(range(EVENTS_MAX), iter(self.receive, None), strict=False)
+        return [event for _, event in heard if isinstance(event, GossipEvent)]
+
+    def _to_value(self, event: Any) -> GossipEvent | GossipDatagram | None:
+        name = type(event).__name__
+        if name == "EventsLost":
+            return GossipEvent("events-lost", self._local)
+        if name == "UserMessage":
+            if event.broadcast:
+                return GossipEvent("broadcast", _member(event.sender), event.data)
+            return GossipDatagram(event.sender.name, event.data)
+        if name not in _KINDS:
+            return None
+        member = _member(event.member)
+        if name == "MemberUpdated" and member.cut_off != ("redis" in event.previous_meta):
+            return GossipEvent("member-cut-off" if member.cut_off else "member-reconnected", member)
+        return GossipEvent(_KINDS[name], member)
+
+
+def _member(member: Any) -> GossipMember:
+    return GossipMember(member.name, member.addr, member.state.name.lower(), dict(member.meta))
+
+
+def _start(bind: str, advertise: str, **fields: Any) -> Any:
+    """Starts kinship on the first free port."""
+    kinship = _kinship()
+    ports: Sequence[int]
+    host, ports = parse_bind(bind)
+    shown_host, shown_port = parse_member_address(advertise) if advertise else ("", None)
+    if advertise and ports[0] == 0:  # the advertised address must be known before it binds
+        ports = random.sample(_DYNAMIC_PORTS, 50)
+    ip = _ip_of(host)
+    shown_ip = _ip_of(shown_host, prefer_ipv6=":" in ip) if advertise else ""
+    for port in ports:
+        shown = f"{shown_ip}:{shown_port or port}" if advertise else None
+        try:
+            config = kinship.Config.lan(bind=f"{ip}:{port}", advertise=shown, **fields)
+            return kinship.blocking.Cluster(config).start()
+        except (OSError, kinship.ConfigError) as error:
+            if "in use" not in str(error):  # kinship sets no errno
+                raise InvalidOption(
+                    f"Cannot gossip on {bind}: {error}. Give an address of this machine.",
+                    option="gossip",
+                ) from error
+    raise InvalidOption(
+        f"Cannot gossip on {bind}: it is in use. Give another port, a range such as 7946-7999, or "
+        "0 for any free one.",
+        option="gossip",
+    )
+
+
+def _ip_of(host: str, *, prefer_ipv6: bool = False) -> str:
+    if not (found := resolve_host(host)):
+        raise InvalidOption(
+            f"The gossip host {host!r} is unknown: correct it, or give an IP address.",
+            option="gossip",
+        )
+    return found[-1 if prefer_ipv6 else 0]

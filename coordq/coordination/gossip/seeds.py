@@ -1,0 +1,27 @@
+"""Finds the gossip addresses of supervisors and workers in Redis."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coordq.base.addresses import parse_seeds
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+
+
+async def find_seeds(engine: AsyncEngine, *, limit: int = 1000) -> dict[str, str]:
+    """Gossip addresses by name, of the `limit` supervisors and workers that Redis heard last."""
+    root, found = keys.root(engine.namespace, 0), {}
+    for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):
+        listed = await engine.execute(0, "ZREVRANGE", index(root), 0, limit - 1)
+        for names in chunks([name.decode(errors="replace") for name in listed], 100):
+            infos = await engine.execute(0, "MGET", *(key_of(root, name) for name in names))
+            for name, info in zip(names, infos, strict=True):
+                with suppress(*READ_ERRORS):
+                    (found[name],) = parse_seeds(read_json(info or b"{}")["gossip"])
+    return found

@@ -1,0 +1,134 @@
+"""The gossip member of a supervisor, or of a worker's parent process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import clock, settings
+from coordq.base.addresses import LOOPBACK, WILDCARDS, parse_seeds
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.gossip.local_member import LocalMember
+from coordq.coordination.gossip.model import GossipEvent
+from coordq.coordination.gossip.node import GossipSubscription
+from coordq.coordination.gossip.seeds import find_seeds
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.work.process.gossip import GossipStatus, ProcessGossip
+
+if TYPE_CHECKING:
+    from coordq.fleet.supervisor.settings import SupervisorSettings
+    from coordq.work.worker.settings import WorkerSettings
+
+STATUS_S: Final = 0.25
+SEEDS_S: Final = 10.0
+SEEDS_LIMIT: Final = 16
+LOAD_UPDATES_PER_S: Final = 5
+"""Of all members together: each must hear every update, so in a larger fleet each sends fewer."""
+CAPABILITIES_BYTES_MAX: Final = 256
+
+_log = logging.getLogger("coordq.gossip")
+
+
+class ProcessMember(ProcessGossip):
+    """Runs the member, finds seeds and keeps the metadata current."""
+
+    def __init__(
+        self, chosen: WorkerSettings | SupervisorSettings, *, name: str, kind: str
+    ) -> None:
+        self._chosen, self._name, self._kind = chosen, name, kind
+        self._member: LocalMember | None = None
+        self._subscription: GossipSubscription | None = None
+        self._tasks = BackgroundTasks()
+
+    @property
+    def info(self) -> dict[str, str]:
+        """Its part of the process's info in Redis, by which others find it."""
+        return {} if self._member is None else {"gossip": self._member.node.address}
+
+    @asynccontextmanager
+    async def running(self, engine: AsyncEngine) -> AsyncIterator[None]:
+        """Is a member within the block. Raises InvalidOption and InvalidSetting."""
+        chosen = self._chosen
+        seeds = parse_seeds(chosen.gossip_seeds or settings.get("GOSSIP", ""))
+        self._member = member = await asyncio.to_thread(self._start, engine.namespace)
+        member.set_seeds(seeds)
+        self._tasks.keep_running(lambda: _refresh_seeds(member, engine, seeds))
+        try:
+            yield
+        finally:
+            await self._tasks.close()
+            await asyncio.to_thread(member.close)
+
+    def _start(self, namespace: str) -> LocalMember:
+        bind, advertise = self._chosen.gossip, self._chosen.gossip_advertise
+        metadata = {"kind": self._kind, "zone": self._chosen.zone or socket.gethostname()}
+        member = LocalMember(
+            self._name, namespace=namespace, bind=bind, advertise=advertise, metadata=metadata
+        )
+        address = member.node.address
+        _log.info("gossips at %s", address)
+        if bind.startswith(WILDCARDS) and not advertise and address.startswith(LOOPBACK):
+            _log.warning("other machines cannot reach %s: give --gossip-advertise HOST", address)
+        return member
+
+    def publish(self, status: Callable[[], GossipStatus]) -> None:
+        """Keeps the metadata as `status` says, from now on."""
+        if (member := self._member) is not None:
+            self._tasks.keep_running(lambda: _publish(member, status))
+
+    def events(self, *, from_start: bool) -> list[GossipEvent]:
+        """The events since the last call. from_start: one for each live member instead."""
+        if self._member is None:
+            return []
+        events = []
+        if self._subscription is not None and not from_start:
+            events = self._subscription.pending_events()
+            if all(event.kind != "events-lost" for event in events):
+                return events
+        self._subscription = self._member.node.subscribe()
+        lost = [event for event in events if event.kind == "events-lost"]
+        return lost + [GossipEvent("member-joined", one) for one in self._member.members()]
+
+
+async def _refresh_seeds(member: LocalMember, engine: AsyncEngine, given: tuple[str, ...]) -> None:
+    pause_s = 1.0  # short at first: processes that start together are not registered yet
+    while True:
+        with suppress(CoordqError):  # without Redis the last seeds stay
+            member.set_seeds((*given, *(await find_seeds(engine, limit=SEEDS_LIMIT)).values()))
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, SEEDS_S)
+
+
+async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus]) -> None:
+    sent: dict[str, str | None] = {}
+    load, load_due = None, 0.0
+    while True:
+        status = read_status()
+        if status.load is not None and clock.monotonic() >= load_due:
+            load = f"{status.load:.2f}"
+            load_due = clock.monotonic() + max(1, len(member.members()) / LOAD_UPDATES_PER_S)
+        capabilities = _fitting(status.capabilities)
+        if capabilities.endswith(",...") and capabilities != sent.get("capabilities"):
+            _log.warning("too many capabilities: gossip finds this worker only by %s", capabilities)
+        metadata = {
+            "redis": "unreachable" if status.cut_off else None,
+            "load": load,
+            "capabilities": capabilities or None,
+        }
+        if metadata != sent:
+            await asyncio.to_thread(member.update_metadata, metadata)
+            sent = metadata
+        await asyncio.sleep(STATUS_S)
+
+
+def _fitting(capabilities: Iterable[str]) -> str:
+    """The capabilities with commas between them; "..." stands for those that do not fit."""
+    text = ",".join(sorted(set(capabilities)))
+    if len(text) <= CAPABILITIES_BYTES_MAX:
+        return text
+    return text[:CAPABILITIES_BYTES_MAX].rpartition(",")[0] + ",..."

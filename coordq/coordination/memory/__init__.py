@@ -1,0 +1,1 @@
+"""The memory of agents: entries in three tiers, and their search."""

@@ -1,0 +1,224 @@
+"""The calls of the scripts in lua/memory that clients use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from itertools import chain
+from typing import Any, Final
+
+from coordq.base.ids import new_id
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape, read_each, read_int, read_ms
+from coordq.coordination.memory import validation
+from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
+from coordq.coordination.memory.tiers.retention import is_near_limit
+from coordq.engine.call import Call
+from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound, Refused
+
+SHARD: Final = 0
+PAGE: Final = 100
+"""The most entries in one call."""
+TIER_MAX: Final = 20_000
+"""How many entries may be hot, and how many warm."""
+BYTES_MAX: Final = 128 * 1024 * 1024
+"""For hot and warm entries together."""
+_BODY: Final = {"content": str, "data": dict, "author": (str, None)}
+
+
+def encode_body(entry: MemoryEntry) -> str:
+    """The fields of an entry that never change, as JSON."""
+    body = {name: getattr(entry, name) for name in _BODY}
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":"))
+
+
+def _read_body(body: bytes) -> dict[str, Any]:
+    fields = check_shape(read_json(body.decode()), _BODY)
+    if b"\\ud" in body.lower():
+        json.dumps(fields, ensure_ascii=False).encode()  # raises for half a surrogate pair
+    return {name: fields[name] for name in _BODY}
+
+
+def read_state(state: bytes) -> dict[str, Any]:
+    """The fields of an entry that are in its state, see lua/lib/memory.lua. Raises ValueError."""
+    version, created_us, count, uses, used_ms, expires_ms, _, *texts = state.decode().split(" ", 13)
+    importance, tier, namespace, scope, entry_type, superseded_by, tags = texts
+    return {
+        "version": read_int(version, 0, 2**53),
+        "created_us": read_int(created_us, 0, 2**53),
+        "count": read_int(count),
+        "uses": read_int(uses),
+        "used_ms": read_ms(used_ms),
+        "expires_ms": read_ms(expires_ms) or None,
+        "importance": validation.check_fraction("importance", float(importance)),
+        "tier": validation.check_choice("tier", tier, validation.TIERS),
+        "namespace": namespace,
+        "scope": scope,
+        "type": entry_type,
+        "superseded_by": superseded_by or None,
+        "tags": tuple(tags.split(",")) if tags else (),
+    }
+
+
+def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
+    """Reads rows of lua/lib/memory.lua. Those without a body, and damaged ones, are left out."""
+
+    def read_row(
+        entry_id: bytes, state: bytes, body: bytes, vector: bytes, name: bytes
+    ) -> StoredEntry:
+        entry = MemoryEntry(entry_id.decode(), **_read_body(body), **read_state(state))
+        return StoredEntry(entry, vector, name.decode(errors="replace"))
+
+    return read_each("memory entry", read_row, (row for row in rows if row[2]))
+
+
+def not_found(entry_id: str) -> NotFound:
+    """The error for an id that no tier has."""
+    return NotFound(
+        f"The memory has no entry {entry_id}. Check the id; or it was forgotten, or has expired.",
+        code="memory-entry-not-found",
+        id=entry_id,
+    )
+
+
+def add(
+    entry: MemoryEntry,
+    *,
+    ttl: float | timedelta | None = None,
+    supersedes: str = "",
+    tier_max: int = TIER_MAX,
+    bytes_max: int = BYTES_MAX,
+) -> Call[AddedEntry]:
+    """Stores a `new_entry`.
+
+    Raises Refused (memory-full), InvalidOption, NotFound (memory-entry-not-found), Conflict.
+    """
+
+    def read_reply(reply: list[Any]) -> AddedEntry:
+        if reply[0] != b"ok":
+            raise _refusal(reply, supersedes or entry.id)
+        _, new, state, body, warm, size, *share = reply
+        fields = (read_state(state) if state else {}) | (_read_body(body) if body else {})
+        return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
+
+    identity = (entry.id, encode_body(entry), entry.namespace, entry.scope, entry.type)
+    options = (entry.importance, ",".join(entry.tags), validation.ttl_ms(ttl, entry.type))
+    limits = (tier_max, bytes_max, validation.TAGS_MAX)
+    return Call(
+        "memory/add", SHARD, (new_id(), *identity, *options, supersedes, *limits), read_reply
+    )
+
+
+def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
+    reason, detail = reply[0], reply[-1].decode()
+    if reason == b"missing":
+        return not_found(entry_id)
+    if reason == b"superseded":
+        return Conflict(
+            f"The memory entry {entry_id} was superseded by {detail} already. Supersede that one.",
+            id=entry_id,
+            superseded_by=detail,
+        )
+    if reason == b"maxmemory":
+        return _over_share("The entry was", int(reply[1]), detail)
+    if reason == b"tags":
+        return InvalidOption(
+            f"The entry is known, and would have more than {validation.TAGS_MAX} tags with those "
+            "that it has. Give fewer.",
+            option="tags",
+        )
+    advice = "give a shorter ttl" if detail == "hot" else "check that the cold store works"
+    return Refused(
+        f"The {detail} tier of the memory is full, and the entry was not stored. Forget entries, "
+        f"or {advice}.",
+        code="memory-full",
+        tier=detail,
+    )
+
+
+def _over_share(subject: str, limit_bytes: int, tier: str) -> Refused:
+    return Refused(
+        f"{subject} not stored: the memory may use a quarter of Redis's maxmemory "
+        f"({limit_bytes:,} bytes), so that tasks have room. Raise maxmemory, forget entries, or "
+        "check that COORDQ_MEMORY_STORE names a cold store that works.",
+        code="memory-full",
+        tier=tier,
+    )
+
+
+def forget(entry_id: str) -> Call[tuple[bool, int]]:
+    """Removes an entry. Returns whether Redis knew it, and the version of its tombstone or 0."""
+    args = (new_id(), entry_id)
+    return Call("memory/forget", SHARD, args, lambda reply: (bool(reply[0]), int(reply[1])))
+
+
+def read(ids: Sequence[str]) -> Call[list[StoredEntry]]:
+    """Returns those of the first entries whose text is in Redis; see `read_page`."""
+    return Call("memory/read", SHARD, tuple(ids[:PAGE]), read_rows)
+
+
+def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
+    """Reads up to PAGE entries or 1 MB. Returns how many ids that were, and the entries found."""
+    return Call("memory/read", SHARD, tuple(ids[:PAGE]), lambda rows: (len(rows), read_rows(rows)))
+
+
+def read_changes(cursor: bytes) -> Call[tuple[str, bytes, list[str]]]:
+    """Returns `done`, `more` or `lost`, the next cursor, and the ids of changed entries."""
+
+    def read_reply(reply: list[Any]) -> tuple[str, bytes, list[str]]:
+        return reply[0].decode(), reply[1], [one.decode(errors="replace") for one in reply[2]]
+
+    return Call("memory/read_changes", SHARD, (cursor,), read_reply)
+
+
+def list_versions(after: bytes) -> Call[list[tuple[bytes, int]]]:
+    """Returns the next ids of entries whose text is in Redis, with their versions."""
+    return Call(
+        "memory/list_versions",
+        SHARD,
+        (after,),
+        lambda rows: [(row[0], int(row[1][:18])) for row in rows],
+    )
+
+
+def expire() -> Call[int]:
+    """Removes some expired entries, and returns how many."""
+    return Call("memory/expire", SHARD, (), int)
+
+
+def use(
+    entries: Sequence[MemoryEntry],
+    limit: int,
+    *,
+    count: bool,
+    superseded: bool = False,
+    tiers: Sequence[str] = validation.TIERS,
+) -> Call[list[MemoryEntry]]:
+    """Returns the first `limit` of up to PAGE entries that are still valid, as they are now."""
+    by_id = {entry.id.encode(): entry for entry in entries}
+
+    def read_row(entry_id: bytes, state: bytes) -> MemoryEntry:
+        return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
+
+    listed = [value for one in entries for value in (one.id, str(one.version), one.tier)]
+    args: tuple[str | int, ...] = (
+        new_id() if count else "",
+        limit,
+        int(superseded),
+        " ".join(tiers),
+        *listed,
+    )
+    return Call("memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows))
+
+
+def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:
+    """Stores the vectors of up to PAGE entries, by id. Raises Refused (memory-full)."""
+
+    def read_reply(exceeded: int) -> None:
+        if exceeded:
+            raise _over_share("The vectors were", exceeded, "warm")
+
+    pairs: chain[str | bytes] = chain.from_iterable(vectors.items())
+    return Call("memory/set_vectors", SHARD, (embedder, *pairs), read_reply)

@@ -1,0 +1,142 @@
+"""An entry of the memory, and the digest that identifies it."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Any, ClassVar, Final
+
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.names import check_name
+from coordq.coordination.memory import validation
+from coordq.errors import PayloadTooLarge
+
+ENTRY_BYTES_MAX: Final = 1024 * 1024
+"""For the content in UTF-8 and the data as JSON together."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryEntry(JSONFields):
+    """Something that the agents remember."""
+
+    id: str
+    """The digest of namespace, scope, type, content and data."""
+    content: str
+    type: str = "episodic"
+    importance: float = 0.5
+    """From 0 to 1; the highest that anybody gave it."""
+    tags: tuple[str, ...] = ()
+    scope: str = validation.GLOBAL
+    """`global`, `team:<name>` or `agent:<name>`."""
+    namespace: str = "default"
+    data: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    author: str | None = None
+    """The agent that added it."""
+    tier: str = "warm"
+    """`hot`, `warm` or `cold`."""
+    created_us: int = 0
+    """By the clock of Redis, in microseconds since 1970."""
+    count: int = 1
+    """How often it was added."""
+    uses: int = 0
+    """How often a search returned it."""
+    used_ms: int = 0
+    """When it was last added or returned by a search, in milliseconds since 1970."""
+    expires_ms: int | None = None
+    """When a hot entry is gone, in milliseconds since 1970."""
+    superseded_by: str | None = None
+    """The id of the entry that replaced it."""
+    version: int = 0
+    """Rises with each change but a use."""
+
+
+@dataclass(frozen=True, slots=True)
+class AddedEntry(JSONFields):
+    """The result of adding to the memory."""
+
+    JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("warm_entries", "redis_bytes", "near_limit")
+
+    entry: MemoryEntry
+    created: bool
+    """False if the entry was known; then its `count` went up."""
+    warm_entries: int = field(default=0, repr=False, compare=False)
+    """How many entries are warm now, in all namespaces."""
+    redis_bytes: int = field(default=0, repr=False, compare=False)
+    """The size of all hot and warm entries."""
+    near_limit: bool = field(default=False, repr=False, compare=False)
+    """Whether the memory has nearly used up its share of Redis's `maxmemory`."""
+
+    @property
+    def id(self) -> str:
+        """The id of the entry."""
+        return self.entry.id
+
+
+@dataclass(frozen=True, slots=True)
+class StoredEntry:
+    """An entry with its vector, if it has one."""
+
+    entry: MemoryEntry
+    vector: bytes = b""
+    embedder: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryStats(JSONFields):
+    """How many entries a namespace of the memory has, superseded ones included."""
+
+    hot: int
+    warm: int
+    cold: int
+    types: dict[str, int]
+    ranking: str
+    """Whether this client searches by words or also by meaning, and why."""
+    cold_store: str = ""
+    """Where cold entries are kept."""
+
+
+def new_entry(
+    content: str,
+    *,
+    type: str = "episodic",  # noqa: A002 - the name of the field
+    importance: float = 0.5,
+    tags: Iterable[str] = (),
+    scope: str = validation.GLOBAL,
+    namespace: str = "default",
+    data: Mapping[str, Any] | None = None,
+    author: str | None = None,
+) -> MemoryEntry:
+    """Checks the fields, and returns an entry that is not stored yet.
+
+    Contents that differ only in case, white space or Unicode composition get the same id.
+    Raises InvalidInput (invalid-memory-entry), InvalidOption, InvalidInput (invalid-name),
+    PayloadTooLarge.
+    """
+    validation.check_text("content", content)
+    data_json = validation.encode_data(data)
+    size = len(content.encode()) + (len(data_json.encode()) if data else 0)
+    if size > ENTRY_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"The memory entry has {size:,} bytes, and {ENTRY_BYTES_MAX:,} are allowed. Store a "
+            "summary, and where to find the rest."
+        )
+    identity = (
+        check_name("memory namespace", namespace),
+        validation.check_scope(scope),
+        validation.check_choice("type", type, validation.TYPES),
+        data_json,
+        " ".join(unicodedata.normalize("NFD", content).lower().split()),
+    )
+    return MemoryEntry(
+        id=blake2b("\n".join(identity).encode(), digest_size=16).hexdigest(),
+        content=content,
+        type=type,
+        importance=validation.check_fraction("importance", importance),
+        tags=validation.check_tags(tags),
+        scope=scope,
+        namespace=namespace,
+        data=read_json(data_json),
+        author=None if author is None else validation.check_text("author", author),
+    )

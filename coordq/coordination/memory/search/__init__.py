@@ -1,0 +1,1 @@
+"""Searches the memory by words and by vectors."""

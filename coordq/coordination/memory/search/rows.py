@@ -1,0 +1,65 @@
+"""Converts between entries and the rows of a search index."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape, read_each
+from coordq.coordination.memory.model import MemoryEntry, StoredEntry
+from coordq.coordination.memory.records import read_consensus
+from coordq.coordination.memory.stores.model import MemoryRow
+
+_RECORD: Final[dict[str, Any]] = {
+    **dict.fromkeys(("id", "content", "type", "scope", "namespace", "tier"), str),
+    **dict.fromkeys(("created_us", "count", "uses", "used_ms", "version"), int),
+    **dict.fromkeys(("author", "superseded_by"), (str, None)),
+    "importance": float,
+    "tags": [str],
+    "data": dict,
+    "expires_ms": (int, None),
+}
+
+
+def to_row(stored: StoredEntry) -> MemoryRow:
+    """The row of an entry. Its text is the content and all texts in the data."""
+    entry = stored.entry
+    record = {name: getattr(entry, name) for name in _RECORD}
+    return MemoryRow(
+        id=entry.id,
+        version=entry.version,
+        text="\n".join((entry.content, *_texts(entry.data))),
+        type=entry.type,
+        scope=entry.scope,
+        namespace=entry.namespace,
+        tags=entry.tags,
+        importance=entry.importance,
+        agreement=read_consensus(entry).agreement if entry.type == "expert_consensus" else None,
+        hidden=entry.superseded_by is not None,
+        record=json.dumps(record, ensure_ascii=False, separators=(",", ":")),
+        embedder=stored.embedder,
+        vector=stored.vector,
+    )
+
+
+def from_row(row: MemoryRow) -> StoredEntry:
+    """The entry of a row. Raises ValueError if it is damaged."""
+    record = check_shape(read_json(row.record), _RECORD)
+    fields = {name: record[name] for name in _RECORD}
+    fields["tags"] = tuple(record["tags"])
+    return StoredEntry(MemoryEntry(**fields), row.vector, row.embedder)
+
+
+def _texts(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _texts(inner)
+
+
+def read_stored(rows: Sequence[MemoryRow]) -> list[StoredEntry]:
+    """The entries of rows; damaged ones are logged and left out."""
+    return read_each("memory entry", lambda _, row: from_row(row), ((row.id, row) for row in rows))

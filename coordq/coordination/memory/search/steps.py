@@ -1,0 +1,92 @@
+"""The steps of a search: collect candidates from each store, rank them, let Redis confirm them."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from coordq.base.untrusted_data import read_each
+from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import MemoryEntry
+from coordq.coordination.memory.search.ranking import ScoredRows, rank, with_compounds
+from coordq.coordination.memory.search.rows import from_row
+from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, RowFilter
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.errors import ReadOnly, RedisFull
+
+LIMIT_MAX: Final = 1000
+EXTRA_CANDIDATES: Final = 30
+"""So many more than the limit are taken from each store, by words and by meaning."""
+CANDIDATES_MAX: Final = 10_000
+"""The most from each store, when the best ones turn out to be no longer valid."""
+
+
+class MemorySearch:
+    """One search, and the candidates that it has so far."""
+
+    def __init__(
+        self,
+        text: str,
+        where: RowFilter,
+        limit: int,
+        tiers: tuple[str, ...],
+        *,
+        count_use: bool = True,
+    ) -> None:
+        self.text, self.where, self.limit, self.tiers = text, where, limit, tiers
+        self.count_use = count_use
+        self.vector, self.embedder, self.min_similarity = b"", "", 0.0
+        self.by_words: list[ScoredRows] = []
+        self.by_meaning: list[tuple[MemoryRow, float]] = []
+        self.found: list[MemoryEntry] = []
+        """The results so far, best first."""
+        self._extra = EXTRA_CANDIDATES
+        self._has_more = False
+        self._checked: set[str] = set()
+
+    def collect(self, stores: Iterable[MemoryStoreProtocol]) -> None:
+        """Adds the candidates of some stores. It blocks."""
+        amount = self.limit + self._extra
+        for store in stores:
+            self.by_words.append(store.match(with_compounds(self.text), self.where, amount))
+            self._has_more |= len(self.by_words[-1]) == amount
+            if self.vector:
+                nearest = store.nearest(self.vector, self.embedder, self.where, amount)
+                similar = [hit for hit in nearest if hit[1] >= self.min_similarity]
+                self.by_meaning += similar
+                self._has_more |= len(similar) == amount
+
+    async def confirm(self, engine: AsyncEngine) -> bool:
+        """Adds the best candidates that are not forgotten, superseded or expired to `found`.
+
+        Returns whether the search is complete. If not, the next `collect` takes more candidates.
+        """
+        ranked = rank(self.text, self.by_words, self.by_meaning)
+        ranked = [row for row in ranked if row.id not in self._checked]
+        first = min(self.limit, calls.PAGE)  # mostly all are valid, and no others need decoding
+        later = chunks(ranked[first:], min(self.limit + self._extra // 6, calls.PAGE))
+        for rows in filter(None, (ranked[:first], *later)):
+            entries = read_each("memory entry", _entry_of, ((row.id, row) for row in rows))
+            missing = self.limit - len(self.found)
+            try:
+                valid = await engine.run(
+                    calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
+                )
+            except (RedisFull, ReadOnly):
+                valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
+            self.found += valid
+            if len(self.found) == self.limit:
+                return True
+        if not self._has_more or self.limit + self._extra == CANDIDATES_MAX:
+            return True
+        self._checked.update(row.id for row in ranked)
+        self._extra = min(8 * self._extra, CANDIDATES_MAX - self.limit)
+        self.by_words, self.by_meaning, self._has_more = [], [], False
+        return False
+
+
+def _entry_of(_id: str, row: MemoryRow) -> MemoryEntry:
+    return from_row(row).entry

@@ -1,0 +1,94 @@
+"""A client's own search index of the entries whose text is in Redis."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from coordq.base.clock import redis_now_ms
+from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import StoredEntry
+from coordq.coordination.memory.search.rows import to_row
+from coordq.coordination.memory.stores.model import MemoryRow
+from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
+from coordq.coordination.memory.validation import TIERS
+from coordq.engine.async_engine import AsyncEngine
+
+
+class WarmIndex:
+    """An in-memory store for each tier. One caller at a time may use it."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self.stores = {tier: SQLiteStore() for tier in TIERS}
+        self._cursor = b""
+        self._versions: dict[str, dict[str, int]] = {tier: {} for tier in TIERS}
+        self._expires_ms: dict[str, int] = {}
+        self._next_expiry_ms = math.inf
+        """No entry expires before this, so that most searches need not look at each."""
+
+    def stores_of(self, tiers: Sequence[str]) -> list[SQLiteStore]:
+        """The stores of these tiers that are not empty."""
+        return [self.stores[tier] for tier in tiers if self._versions[tier]]
+
+    def unembedded(self, embedder: str) -> list[MemoryRow]:
+        """Up to a page of the rows without a vector of this embedder."""
+        stores = self.stores_of(TIERS)
+        return [row for one in stores for row in one.unembedded(embedder, calls.PAGE)][: calls.PAGE]
+
+    async def catch_up(self) -> None:
+        """Reads all changes that were made before this call. It may be interrupted at any step.
+
+        If the stream lacks some, as at first or after a failover, versions are compared.
+        """
+        status, cursor, ids = await self._engine.run(calls.read_changes(self._cursor))
+        while status == "more":  # all ids first, so that busy writers cannot keep it reading
+            status, cursor, more = await self._engine.run(calls.read_changes(cursor))
+            ids += more
+        if status == "lost":
+            ids = await self._outdated_ids()
+        if (now_ms := redis_now_ms()) >= self._next_expiry_ms:
+            ids += [entry_id for entry_id, at_ms in self._expires_ms.items() if at_ms <= now_ms]
+            self._next_expiry_ms = min(self._expires_ms.values(), default=math.inf)
+        if ids:
+            self._cursor = b""
+            await self._read(list(dict.fromkeys(ids)))
+        self._cursor = cursor
+
+    async def _outdated_ids(self) -> list[str]:
+        held = {key: at for tier in self._versions.values() for key, at in tier.items()}
+        outdated, after = [], b""
+        while page := await self._engine.run(calls.list_versions(after)):
+            for after, version in page:
+                entry_id = after.decode(errors="replace")
+                if held.pop(entry_id, None) != version:
+                    outdated.append(entry_id)
+        return [*held, *outdated]
+
+    async def _read(self, ids: list[str]) -> None:
+        while ids:
+            amount, found = await self._engine.run(calls.read_page(ids))
+            self._replace(ids[:amount], found)
+            del ids[:amount]
+
+    def _replace(self, ids: Sequence[str], found: Sequence[StoredEntry]) -> None:
+        for tier, versions in self._versions.items():
+            if held := [entry_id for entry_id in ids if entry_id in versions]:
+                self.stores[tier].delete(held)  # after a failover a lower version is the right one
+            for entry_id in held:
+                del versions[entry_id]
+                self._expires_ms.pop(entry_id, None)
+            if rows := [to_row(stored) for stored in found if stored.entry.tier == tier]:
+                self.stores[tier].put(rows)
+                versions.update((row.id, row.version) for row in rows)
+        for stored in found:
+            if stored.entry.expires_ms is not None:
+                self._expires_ms[stored.entry.id] = stored.entry.expires_ms
+                self._next_expiry_ms = min(self._next_expiry_ms, stored.entry.expires_ms)
+
+    def close(self) -> None:
+        """Frees the stores."""
+        for store in self.stores.values():
+            store.close()

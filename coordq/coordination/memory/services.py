@@ -1,0 +1,145 @@
+"""The leader's services for the memory.
+
+Moves, merges and embeds the entries of the agents' memory.
+
+Keeps the fleet's work in memory: events by rule, task summaries, and track records.
+
+While a fleet uses no memory it reads no events, and only asks every few seconds whether it does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from functools import partial
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from coordq.base import clock, settings
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.memory.work_history.claim_preference import preferences, set_preference
+from coordq.coordination.memory.work_history.recorder_settings import get_settings
+from coordq.engine import keys
+from coordq.fleet.agents.directory import Directory
+from coordq.fleet.agents.selection import update_directory
+from coordq.fleet.agents.track_record_cache import read_stored
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm, ShardService, Work
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory.search.embedder import MemoryEmbedder
+    from coordq.coordination.memory.tiers.cold_tier import ColdTier
+    from coordq.coordination.memory.tiers.mover import TierMover
+    from coordq.coordination.memory.work_history.event_recorder import EventRecorder
+
+UNUSED_S: Final = 30.0
+CHECK_S: Final = 2.0
+MAINTAIN_S: Final = 60.0
+"""Seconds between checks of the tier of each entry in Redis; less if `TierMover.is_due`."""
+PAGE_PAUSE_S: Final = 0.05
+
+
+class MemoryJanitor(LeaderService):
+    """Imports and opens nothing until the fleet has a memory entry, or names a cold store."""
+
+    name: ClassVar[str] = "memory-janitor"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._tiers: tuple[ColdTier, TierMover] | None = None
+        self._embedder: MemoryEmbedder | None = None
+        self._maintained_at = -math.inf
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Judge all entries in the first round."""
+        self._maintained_at = -math.inf
+
+    async def stop(self) -> None:
+        """End the loop. The store is closed in a thread, since a call to it may still hang."""
+        await super().stop()
+        if self._tiers is not None:
+            BackgroundTasks.start_thread(self._tiers[0].close)
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Do a page of each duty."""
+        root = keys.root(term.engine.namespace, 0)
+        used = (memory_keys.memory_known(root), memory_keys.memory_forgotten(root))
+        is_used = await term.engine.execute(0, "EXISTS", *used)
+        if not is_used and not settings.get("MEMORY_STORE"):
+            return UNUSED_S
+        from coordq.coordination.memory import calls
+        from coordq.coordination.memory.tiers.cold_tier import ColdTier
+        from coordq.coordination.memory.tiers.mover import TierMover
+
+        if self._tiers is None:
+            cold = ColdTier(term.engine)
+            self._tiers = cold, TierMover(term.engine, cold, self.counts)
+        cold, mover = self._tiers
+        cold.epoch = str(term.epoch)
+        if not is_used:  # Redis may have lost all, and the store not
+            return PAGE_PAUSE_S if await mover.restore() else UNUSED_S
+        expired = await term.run(calls.expire())
+        purged = await cold.purge()
+        if await mover.is_due() or clock.monotonic() >= self._maintained_at + MAINTAIN_S:
+            await mover.maintain()
+            self._maintained_at = clock.monotonic()
+        more = await mover.restore()
+        wanted = await term.engine.execute(0, "HGET", memory_keys.memory_totals(root), "embedder")
+        embedder = wanted and await asyncio.to_thread(self._load, wanted.decode(errors="replace"))
+        embedded = len(await cold.embed_some(embedder)) if embedder else 0
+        self.counts.update(expire=expired, purge=purged, embed=embedded)
+        return PAGE_PAUSE_S if expired or purged or more or embedded else CHECK_S
+
+    def _load(self, name: str) -> MemoryEmbedder | None:
+        """Returns our embedder if clients search with the same; no other model is loaded."""
+        from coordq.coordination.memory.search.embedder import MemoryEmbedder
+        from coordq.fleet.routing.similarity.sentence_encoder import MODEL
+
+        if name not in {settings.get("MEMORY_EMBEDDER"), settings.get("SEMANTIC_MODEL", MODEL)}:
+            return None
+        embedder = self._embedder = self._embedder or MemoryEmbedder()
+        return embedder if embedder.load() and embedder.name == name else None
+
+
+EVENTS_EVERY_S: Final = 0.2
+SETTINGS_EVERY_S: Final = 2.0
+
+
+class WorkRecorder(ShardService):
+    """Records the events of each shard, and tells the shards which agents are preferred."""
+
+    name: ClassVar[str] = "work-recorder"
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Forget the cursors of an earlier term."""
+        self._active = False
+        self._directory = Directory()
+        self._recorders: dict[int, EventRecorder] = {}
+
+    def loops(self, term: LeadershipTerm) -> list[Work]:
+        """One loop for the settings, and one for each shard."""
+        return [partial(self.run_once, term), *super().loops(term)]
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Read the settings, and renew the preference at claims if they ask for one."""
+        settings = await term.run(get_settings())
+        self._active = settings.active
+        if settings.head_start_ms:
+            records = await read_stored(term.engine)
+            await update_directory(term.engine, self._directory)
+            fields = await asyncio.to_thread(preferences, records, self._directory, settings.now_ms)
+            for shard in range(term.shards):
+                await term.run(set_preference(term.epoch, shard, settings.head_start_ms, fields))
+        return SETTINGS_EVERY_S
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Record the next events of a shard."""
+        if not self._active:
+            return SETTINGS_EVERY_S / 2
+        if shard not in self._recorders:
+            from coordq.coordination.memory.work_history.event_recorder import EventRecorder
+
+            self._recorders[shard] = EventRecorder(
+                term.engine, shard, term.epoch, self._directory, self.counts
+            )
+        has_more = await self._recorders[shard].record_page()
+        return 0 if has_more else EVENTS_EVERY_S

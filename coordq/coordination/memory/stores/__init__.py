@@ -1,0 +1,1 @@
+"""SQLite and Postgres, as the cold tier and as a search index."""

@@ -1,0 +1,399 @@
+"""Memory rows in Postgres: words in a GIN index, vectors in an HNSW index of pgvector.
+
+Only this module imports psycopg. Each namespace of coordq has a schema of its own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import re
+import struct
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import psycopg
+from psycopg.adapt import Dumper
+from psycopg.conninfo import conninfo_to_dict
+
+from coordq.base import clock
+from coordq.coordination.memory.stores.model import (
+    TOMBSTONE_US,
+    MemoryRow,
+    RowFilter,
+    rank_by_cosine,
+    unpack_vector,
+)
+from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
+from coordq.errors import ColdStoreUnreachable, InvalidSetting
+
+T = TypeVar("T")
+TIMEOUT_S: Final = 10.0
+INDEXED_DIMENSIONS_MAX: Final = 4000
+"""The limit of pgvector's index; longer vectors are all compared."""
+_COUNTED_MAX: Final = 2000
+"""Terms in more rows than this all have the lowest weight."""
+_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext(%s))"
+_DEFAULTS: Final = {"connect_timeout": 3, "application_name": "coordq", "client_encoding": "utf8"}
+
+# Texts are bytea, because text cannot hold NUL. The built-in `english` would drop "not" and "down".
+_SCHEMA: Final = """
+CREATE EXTENSION IF NOT EXISTS vector;
+CREATE SCHEMA IF NOT EXISTS {s};
+CREATE TEXT SEARCH DICTIONARY {s}.stems (TEMPLATE = snowball, LANGUAGE = english);
+CREATE TEXT SEARCH CONFIGURATION {s}.terms (COPY = simple);
+ALTER TEXT SEARCH CONFIGURATION {s}.terms ALTER MAPPING FOR asciiword WITH {s}.stems;
+CREATE TABLE {s}.entries (
+    id text COLLATE "C" PRIMARY KEY, version bigint NOT NULL, type text, scope text, namespace text,
+    tags text[] NOT NULL, importance float8, agreement float8, hidden boolean, words tsvector,
+    text bytea NOT NULL, record bytea NOT NULL, embedder text NOT NULL DEFAULT '');
+CREATE INDEX ON {s}.entries USING gin (words) WITH (fastupdate = off);
+CREATE INDEX ON {s}.entries (version);
+CREATE INDEX ON {s}.entries (embedder);
+CREATE TABLE {s}.vectors (
+    id text COLLATE "C" PRIMARY KEY REFERENCES {s}.entries ON DELETE CASCADE,
+    dimensions int NOT NULL, embedding vector NOT NULL);
+CREATE TABLE {s}.tombstones (id text PRIMARY KEY, version bigint NOT NULL);
+CREATE INDEX ON {s}.tombstones (version);
+CREATE TABLE {s}.store AS SELECT left(md5(gen_random_uuid()::text), 16) AS identity;
+"""
+_COLUMNS: Final = (
+    "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
+)
+_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS}, ''::text, NULL::bytea FROM {{s}}.entries WHERE "
+_SELECT: Final = f"""
+SELECT {_COLUMNS},
+    embedder, (SELECT vector_send(embedding) FROM {{s}}.vectors v WHERE v.id = e.id)
+FROM {{s}}.entries e WHERE """
+_UPSERT: Final = """
+INSERT INTO {s}.entries VALUES
+    (%s, %s, %s, %s, %s, %s, %s, %s, %s, to_tsvector('{s}.terms', %s), %s, %s)
+ON CONFLICT (id) DO UPDATE SET
+    (version, type, scope, namespace, tags, importance, agreement, hidden, words, text, record) =
+    (excluded.version, excluded.type, excluded.scope, excluded.namespace, excluded.tags,
+    excluded.importance, excluded.agreement, excluded.hidden, excluded.words, excluded.text,
+    excluded.record)"""
+_HAS_TERM: Final = "words @@ plainto_tsquery('{s}.terms', %s)"
+
+
+class _PackedVector(bytes):
+    """A parameter of pgvector's type."""
+
+
+class _VectorDumper(Dumper):
+    format = psycopg.pq.Format.BINARY
+
+    def dump(self, obj: bytes) -> bytes:
+        numbers = unpack_vector(obj)
+        return struct.pack(">HH", len(numbers), 0) + bytes(numbers.astype(">f4").tobytes())
+
+
+class _PostgresConnection(psycopg.Connection[Any]):
+    """Gives up on a frozen server, for which libpq has no timeout."""
+
+    timeout_s = TIMEOUT_S
+    schema = ""
+
+    def query(self, text: str, *values: object, binary: bool = False) -> list[Any]:
+        """The rows of a statement, in which `{s}` is the schema."""
+        cursor = self.execute(text.format(s=self.schema), values or None, binary=binary)
+        return cursor.fetchall() if cursor.description else []
+
+    def repeat(self, text: str, values: Iterable[Any]) -> None:
+        """Runs a statement for each of the values."""
+        for one in values:
+            self.execute(text.format(s=self.schema), one)
+
+    def wait(self, gen: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return super().wait(self._with_deadline(gen), *args, **options)
+        except TimeoutError:
+            self.close()  # a rollback would wait again
+            raise
+
+    def _with_deadline(self, steps: Any) -> Any:
+        deadline, ready = clock.monotonic() + self.timeout_s, None
+        while ready or clock.monotonic() < deadline:
+            try:
+                ready = yield steps.send(ready)
+            except StopIteration as end:
+                return end.value
+        raise TimeoutError(f"no answer within {self.timeout_s:g} s")
+
+
+class PostgresStore:
+    """See MemoryStoreProtocol. The first call connects, and creates the schema if it is missing.
+
+    timeout_s: the limit of each statement. Raises InvalidSetting for a URL that libpq cannot read.
+    """
+
+    def __init__(self, url: str, namespace: str, *, timeout_s: float = TIMEOUT_S) -> None:
+        self._options = _options(url)
+        port = f":{self._options['port']}" if "port" in self._options else ""
+        host, database = self._options.get("host", ""), self._options.get("dbname", "")
+        self.shown = f"postgres://{host}{port}/{database}"
+        """The URL without user, password and options."""
+        digest = hashlib.sha256(namespace.encode()).hexdigest()[:12]
+        self.schema = f"coordq_{re.sub('[^a-z0-9]', '_', namespace.lower())[:40]}_{digest}"
+        self._timeout_s = timeout_s
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._failure: tuple[float, str] = (-math.inf, "")
+        self._connection: _PostgresConnection | None = None
+
+    def identity(self) -> str:
+        return str(self._run(lambda db: db.query("SELECT identity FROM {s}.store"))[0][0])
+
+    def put(self, rows: Iterable[MemoryRow]) -> None:
+        newest = {row.id: row for row in sorted(rows, key=lambda row: row.version)}
+        self._run(partial(_put, rows=newest), writes=True)
+
+    def get(self, ids: Iterable[str]) -> dict[str, MemoryRow]:
+        wanted = list(ids)
+        return {row.id: row for row in self._run(lambda db: _rows(db, "id = ANY(%s)", wanted))}
+
+    def forget(self, versions: Mapping[str, int]) -> None:
+        self._run(partial(_forget, versions=versions), writes=True)
+
+    def match(self, text: str, where: RowFilter, limit: int) -> list[tuple[MemoryRow, float]]:
+        if text.strip():
+            return self._run(lambda db: _match(db, query_terms(text), where, limit))
+        condition, values = _condition(where)
+        newest = f"{condition} ORDER BY version DESC LIMIT %s"
+        rows = self._run(lambda db: _rows(db, newest, *values, limit, select=_WITHOUT_VECTOR))
+        return [(row, 0.0) for row in rows]
+
+    def nearest(
+        self, vector: bytes, embedder: str, where: RowFilter, limit: int
+    ) -> list[tuple[MemoryRow, float]]:
+        query = unpack_vector(vector)
+        if not query.any():
+            return []
+        return rank_by_cosine(
+            self._run(lambda db: _nearest(db, vector, embedder, where, limit)), query
+        )
+
+    def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
+        other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not
+        return self._run(lambda db: _rows(db, other, embedder, embedder, limit))
+
+    def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
+        self._run(lambda db: _set_vectors(db, embedder, vectors), writes=True)
+
+    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
+        return self._run(lambda db: _rows(db, "id > %s ORDER BY id LIMIT %s", after_id, limit))
+
+    def counts(self) -> dict[tuple[str, str, str], int]:
+        query = "SELECT namespace, scope, type, count(*) FROM {s}.entries GROUP BY 1, 2, 3"
+        return {found[:3]: found[3] for found in self._run(lambda db: db.query(query))}
+
+    def close(self) -> None:
+        self._check_fork()
+        with self._lock:
+            self._disconnect()
+
+    def _check_fork(self) -> None:
+        if self._pid != os.getpid():  # closing the connection would end the parent's session
+            self._pid, self._lock, self._connection = os.getpid(), threading.Lock(), None
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    def _run(self, work: Callable[[_PostgresConnection], T], *, writes: bool = False) -> T:
+        """Runs a transaction; again if the server had closed an old connection.
+
+        Threads that waited during a failure share it, so that timeouts do not add up.
+        """
+        self._check_fork()
+        began = clock.monotonic()
+        with self._lock:
+            while self._failure[0] < began:
+                old = self._connection
+                try:
+                    return self._transaction(work, writes=writes)
+                except (psycopg.Error, OSError) as error:
+                    if old is None or not old.broken:
+                        self._failure = (clock.monotonic(), str(error).partition("\n")[0])
+                    self._disconnect()
+                except BaseException:
+                    self._disconnect()
+                    raise
+        raise ColdStoreUnreachable(
+            f"The Postgres store {self.shown} cannot be used: {self._failure[1]}. Check the "
+            "server, the login, and that it has pgvector 0.8 or newer.",
+            store=self.shown,
+        )
+
+    def _transaction(self, work: Callable[[_PostgresConnection], T], *, writes: bool) -> T:
+        db = self._connection or self._connect()
+        self._begin(db, "READ COMMITTED" if writes else "REPEATABLE READ")
+        if writes:  # else a put could miss a tombstone that is being written
+            db.query(_LOCK, self.schema)
+        result = work(db)
+        db.query("COMMIT")
+        return result
+
+    def _begin(self, db: _PostgresConnection, isolation: str) -> None:
+        """Settings are local, for poolers. The server ends the transaction of a frozen client."""
+        timeout_ms = round(self._timeout_s * 1000)
+        db.query(
+            f"BEGIN ISOLATION LEVEL {isolation}; SET LOCAL statement_timeout = {timeout_ms};"
+            f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}; SET LOCAL jit = off;"
+            "SET LOCAL synchronous_commit = on; SET LOCAL max_parallel_workers_per_gather = 0"
+        )
+
+    def _connect(self) -> _PostgresConnection:
+        db = _PostgresConnection.connect(autocommit=True, prepare_threshold=None, **self._options)
+        self._connection, db.timeout_s, db.schema = db, self._timeout_s, self.schema
+        db.adapters.register_dumper(_PackedVector, _VectorDumper)
+        exists = "SELECT 1 FROM pg_tables WHERE schemaname = '{s}' AND tablename = 'store'"
+        if not db.query(exists):
+            self._begin(db, "READ COMMITTED")
+            db.query(_LOCK, "coordq")
+            if not db.query(exists):
+                db.query(_SCHEMA)
+            db.query("COMMIT")
+        return db
+
+
+def _options(url: str) -> dict[str, Any]:
+    """Reads a URL. No error quotes it: part of a password that is not escaped looks like a host."""
+    try:
+        options: dict[str, Any] = {**_DEFAULTS, **conninfo_to_dict(url)}
+    except (psycopg.Error, ValueError):
+        options = {}
+    host, port, name, user = (options.get(part, "") for part in ("host", "port", "dbname", "user"))
+    misplaced = "@" in host + name or "password=" in (host + name + user).lower()
+    if not options or misplaced or not re.fullmatch(r"[\d,]*", port):
+        raise InvalidSetting(
+            "COORDQ_MEMORY_STORE is not a valid URL of Postgres. Write "
+            "postgres://user:password@host:port/database, with the password percent-encoded.",
+            setting="COORDQ_MEMORY_STORE",
+        )
+    return options
+
+
+def _put(db: _PostgresConnection, rows: dict[str, MemoryRow]) -> None:
+    ids = list(rows)
+    forgotten = dict(db.query("SELECT id, version FROM {s}.tombstones WHERE id = ANY(%s)", ids))
+    stored = {row.id: row for row in _rows(db, "id = ANY(%s)", ids)}
+    vectors: dict[str, dict[str, bytes]] = {}
+    for row in rows.values():
+        old = stored.get(row.id, row)
+        if old.version > row.version or forgotten.get(row.id, -1) >= row.version:
+            continue
+        db.query(
+            _UPSERT,
+            *(row.id, row.version, row.type, row.scope, row.namespace, list(row.tags)),
+            *(row.importance, row.agreement, row.hidden, indexed_terms(row)),
+            *(row.text.encode(), row.record.encode()),
+        )
+        is_new = old is row or (old.embedder, old.vector) != (row.embedder, row.vector)
+        if (row.vector and is_new) or old.text != row.text:
+            vectors.setdefault(row.embedder if row.vector else "", {})[row.id] = row.vector
+    for embedder, by_id in vectors.items():
+        _set_vectors(db, embedder, by_id)
+
+
+def _set_vectors(db: _PostgresConnection, embedder: str, vectors: Mapping[str, bytes]) -> None:
+    ids = list(vectors)
+    db.query("DELETE FROM {s}.vectors WHERE id = ANY(%s)", ids)
+    update = "UPDATE {s}.entries SET embedder = %s WHERE id = ANY(%s) RETURNING id"
+    rows = [
+        (row_id, len(vectors[row_id]) // 4, _PackedVector(vectors[row_id]))
+        for (row_id,) in db.query(update, embedder, ids)
+        if vectors[row_id]
+    ]
+    for size in {row[1] for row in rows if row[1] <= INDEXED_DIMENSIONS_MAX}:
+        if not db.query(f"SELECT to_regclass('{{s}}.nearest_{size}')")[0][0]:
+            db.query(
+                f"CREATE INDEX nearest_{size} ON {{s}}.vectors USING hnsw "
+                f"((embedding::halfvec({size})) halfvec_ip_ops) WHERE dimensions = {size}"
+            )
+    db.repeat("INSERT INTO {s}.vectors VALUES (%s, %s, %b)", rows)
+
+
+def _forget(db: _PostgresConnection, versions: Mapping[str, int]) -> None:
+    oldest = min(versions.values(), default=0) - TOMBSTONE_US
+    db.query("DELETE FROM {s}.tombstones WHERE version < %s", oldest)
+    db.repeat("DELETE FROM {s}.entries WHERE id = %s AND version <= %s", versions.items())
+    db.repeat(
+        "INSERT INTO {s}.tombstones AS t VALUES (%s, %s) ON CONFLICT (id) "
+        "DO UPDATE SET version = greatest(t.version, excluded.version)",
+        versions.items(),
+    )
+
+
+def _match(
+    db: _PostgresConnection, terms: list[str], where: RowFilter, limit: int
+) -> list[tuple[MemoryRow, float]]:
+    """Weighs terms by their inverse document frequency, which `ts_rank` ignores."""
+    if not terms:
+        return []
+    db.query("SET LOCAL enable_seqscan = off")
+    count = f"(SELECT count(*) FROM (SELECT FROM {{s}}.entries WHERE {_HAS_TERM} LIMIT %s) few)"
+    counted = [value for term in terms for value in (term, _COUNTED_MAX)]
+    (counts,) = db.query(f"SELECT {', '.join([count] * len(terms))}", *counted)
+    weights = [math.log(1 + 2 * max(counts) / (found + 0.5)) for found in counts]
+    score = " + ".join(f"{weight}::float8 * ({_HAS_TERM})::int" for weight in weights)
+    condition, values = _condition(where)
+    scores = db.query(
+        f"SELECT id, ({score}) / ln(20 + length(words)) FROM {{s}}.entries "
+        f"WHERE ({' OR '.join([_HAS_TERM] * len(terms))}) AND {condition} "
+        "ORDER BY 2 DESC, version DESC LIMIT %s",
+        *(*terms, *terms, *values, limit),
+    )
+    ids = [found[0] for found in scores]
+    rows = {row.id: row for row in _rows(db, "id = ANY(%s)", ids, select=_WITHOUT_VECTOR)}
+    return [(rows[row_id], found) for row_id, found in scores]
+
+
+def _nearest(
+    db: _PostgresConnection, vector: bytes, embedder: str, where: RowFilter, limit: int
+) -> list[MemoryRow]:
+    """Asks the index; if too few of its answers pass the filter, compares all rows that do."""
+    size = len(vector) // 4
+    condition, values = _condition(where)
+    db.query("SET LOCAL hnsw.iterative_scan = relaxed_order; SET LOCAL hnsw.ef_search = 100")
+    for kind in (f"halfvec({size})", "vector"):
+        found = db.query(
+            "SELECT id FROM {s}.vectors JOIN {s}.entries USING (id) "
+            f"WHERE dimensions = {size} AND embedder = %s AND {condition} "
+            f"ORDER BY embedding::{kind} <#> %b::vector::{kind} LIMIT %s",
+            *(embedder, *values, _PackedVector(vector), limit),
+        )
+        if len(found) == limit:
+            break
+    return _rows(db, "id = ANY(%s)", [row_id for (row_id,) in found])
+
+
+def _rows(
+    db: _PostgresConnection, condition: str, *values: object, select: str = _SELECT
+) -> list[MemoryRow]:
+    rows = []
+    for found in db.query(select + condition, *values, binary=True):  # as text, bytes double
+        fields = list(found)
+        fields[2], fields[10] = (fields[at].decode(errors="replace") for at in (2, 10))
+        fields[6] = tuple(fields[6])
+        fields[12] = unpack_vector(fields[12][4:]).byteswap().tobytes() if fields[12] else b""
+        rows.append(MemoryRow(*fields))
+    return rows
+
+
+def _condition(where: RowFilter) -> tuple[str, list[Any]]:
+    parts: list[tuple[str, Any]] = [
+        ("hidden <= %s", where.hidden),
+        ("importance >= %s", where.min_importance or None),
+        ("agreement >= %s", where.min_agreement),
+        ("namespace = %s", where.namespace),
+        ("type = ANY(%s)", list(where.types) or None),
+        ("scope = ANY(%s)", list(where.scopes) or None),
+        ("tags @> %s", list(where.tags) or None),
+    ]
+    used = [part for part in parts if part[1] is not None]
+    return " AND ".join(text for text, _ in used), [value for _, value in used]

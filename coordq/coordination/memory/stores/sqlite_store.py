@@ -1,0 +1,354 @@
+"""Memory rows in SQLite: a file for the cold tier, or in memory as a client's warm index.
+
+Words are found by FTS5 and scored by BM25. Vectors are compared with numpy, because many builds of
+Python cannot load extensions of SQLite.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import sqlite3
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from operator import methodcaller
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakSet
+
+from coordq.base import clock
+from coordq.coordination.memory.stores.model import (
+    TOMBSTONE_US,
+    MemoryRow,
+    RowFilter,
+    rank_by_cosine,
+    unpack_vector,
+)
+from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
+from coordq.coordination.memory.stores.vector_cache import BLOCK, CosineEstimates, VectorCache
+from coordq.errors import ColdStoreUnreachable, InvalidSetting
+
+IN_MEMORY: Final = ":memory:"
+BUSY_TIMEOUT_S: Final = 5.0
+NO_FULL_TEXT: Final = (
+    "This Python's SQLite has no full-text search (FTS5), which memory needs. "
+    "Use a Python from python.org, uv or your system's packages."
+)
+_SEPARATOR: Final = "\x1f"
+
+# Filters read only `entries`, so all that is long lies in other tables.
+_SCHEMA: Final = """
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS entries (
+    n INTEGER PRIMARY KEY, id TEXT UNIQUE NOT NULL, version INTEGER, type TEXT, scope TEXT,
+    namespace TEXT, tags TEXT, importance REAL, agreement REAL, hidden INTEGER,
+    embedder TEXT NOT NULL DEFAULT '', vector_key INTEGER UNIQUE);
+CREATE INDEX IF NOT EXISTS by_version ON entries (version);
+CREATE INDEX IF NOT EXISTS by_embedder ON entries (embedder);
+CREATE TABLE IF NOT EXISTS bodies (n INTEGER PRIMARY KEY, text TEXT, record TEXT);
+CREATE TABLE IF NOT EXISTS vectors (key INTEGER PRIMARY KEY AUTOINCREMENT, vector BLOB);
+CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5(terms, tokenize='porter ascii');
+CREATE TABLE IF NOT EXISTS tombstones (id TEXT PRIMARY KEY, version INTEGER) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS tombstones_by_version ON tombstones (version);
+CREATE TRIGGER IF NOT EXISTS delete_parts AFTER DELETE ON entries BEGIN
+    DELETE FROM bodies WHERE n = old.n;
+    DELETE FROM words WHERE rowid = old.n;
+    DELETE FROM vectors WHERE key = old.vector_key;
+END;
+CREATE TABLE IF NOT EXISTS store AS SELECT '{identity}' AS identity;
+PRAGMA user_version = 1;
+COMMIT;
+"""
+_COLUMNS: Final = (
+    "n, id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
+)
+_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS} FROM entries CROSS JOIN bodies USING (n) WHERE "
+_SELECT: Final = f"""
+SELECT {_COLUMNS}, embedder, coalesce(vector, x'')
+FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
+_IN: Final = "IN (SELECT value FROM json_each(?))"
+_stores: Final[WeakSet[SQLiteStore]] = WeakSet()
+_stores_lock: Final = threading.Lock()
+_forking: Final = threading.local()
+
+
+def has_full_text() -> bool:
+    """Whether this Python's SQLite can create an FTS5 table."""
+    with closing(sqlite3.connect(IN_MEMORY)) as connection:
+        try:
+            connection.execute("CREATE VIRTUAL TABLE probe USING fts5(terms)")
+        except sqlite3.DatabaseError:
+            return False
+    return True
+
+
+class SQLiteStore:
+    """See MemoryStoreProtocol. The processes of one machine may share a file.
+
+    The first call opens it, and raises InvalidSetting if SQLite has no full-text search.
+    """
+
+    def __init__(self, path: str | Path = IN_MEMORY) -> None:
+        self._path = str(path)
+        self._lock = threading.Lock()
+        self._connection: sqlite3.Connection | None = None
+        self._cache = VectorCache()
+        with _stores_lock:
+            _stores.add(self)
+
+    def identity(self) -> str:
+        with self._transaction() as db:
+            return str(db.execute("SELECT identity FROM store").fetchone()[0])
+
+    def put(self, rows: Iterable[MemoryRow]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            stored = {n: row for row in rows if (n := _put(db, row))}
+            # All words at once: FTS5 writes a segment whenever another statement comes between.
+            terms = ((n, indexed_terms(stored[n])) for n in sorted(stored))
+            db.executemany("REPLACE INTO words (rowid, terms) VALUES (?, ?)", terms)
+
+    def get(self, ids: Iterable[str]) -> dict[str, MemoryRow]:
+        with self._transaction() as db:
+            return {row.id: row for row in _rows(db, f"id {_IN}", json.dumps([*ids])).values()}
+
+    def delete(self, ids: Iterable[str]) -> None:
+        """Deletes rows without a tombstone, as an index does."""
+        with self._transaction("IMMEDIATE") as db:
+            db.execute(f"DELETE FROM entries WHERE id {_IN}", [json.dumps([*ids])])
+
+    def forget(self, versions: Mapping[str, int]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            oldest = min(versions.values(), default=0) - TOMBSTONE_US
+            db.execute("DELETE FROM tombstones WHERE version < ?", [oldest])
+            db.executemany("DELETE FROM entries WHERE id = ? AND version <= ?", versions.items())
+            db.executemany(
+                "INSERT INTO tombstones VALUES (?, ?) ON CONFLICT (id) "
+                "DO UPDATE SET version = max(version, excluded.version)",
+                versions.items(),
+            )
+
+    def match(self, text: str, where: RowFilter, limit: int) -> list[tuple[MemoryRow, float]]:
+        condition, values = _condition(where)
+        query = " OR ".join(f'"{term}"' for term in query_terms(text))
+        with self._transaction() as db:
+            if not text.strip():
+                newest = f"{condition} ORDER BY version DESC LIMIT ?"
+                rows = _rows(db, newest, *values, limit, select=_WITHOUT_VECTOR)
+                return [(row, 0.0) for row in rows.values()]
+            if not query:
+                return []
+            scores = db.execute(  # CROSS JOIN makes SQLite start from the words
+                "SELECT n, -bm25(words) AS score FROM words CROSS JOIN entries ON n = words.rowid "
+                f"WHERE words MATCH ? AND {condition} ORDER BY score DESC, version DESC LIMIT ?",
+                [query, *values, limit],
+            ).fetchall()
+            rows = _rows(db, f"n {_IN}", json.dumps([n for n, _ in scores]), select=_WITHOUT_VECTOR)
+        return [(rows[n], score) for n, score in scores if n in rows]
+
+    def nearest(
+        self, vector: bytes, embedder: str, where: RowFilter, limit: int
+    ) -> list[tuple[MemoryRow, float]]:
+        query = unpack_vector(vector)
+        if not query.any():
+            return []
+        with self._transaction() as db:
+            cache = self._current_cache(db, embedder, len(vector))
+            wanted = limit + 10  # the cache only estimates
+            keys = _nearest_matching_keys(db, cache.estimate(vector), where, wanted)
+            rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
+        return rank_by_cosine(rows, query)[:limit]
+
+    def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
+        with self._transaction() as db:  # two ranges use the index, != would not
+            rows = _rows(db, "embedder < ? LIMIT ?", embedder, limit)
+            rows |= _rows(db, "embedder > ? LIMIT ?", embedder, limit - len(rows))
+        return list(rows.values())
+
+    def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            for row_id, vector in vectors.items():
+                _set_vector(db, row_id, embedder, vector)
+
+    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
+        with self._transaction() as db:
+            return list(_rows(db, "id > ? ORDER BY id LIMIT ?", after_id, limit).values())
+
+    def counts(self) -> dict[tuple[str, str, str], int]:
+        query = "SELECT namespace, scope, type, count(*) FROM entries GROUP BY 1, 2, 3"
+        with self._transaction() as db:
+            return {found[:3]: found[3] for found in db.execute(query)}
+
+    def close(self) -> None:
+        with self._lock:
+            if self._connection is not None:
+                self._connection.close()
+            self._connection, self._cache = None, VectorCache()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Waits for the running call, closes the file, and lets no call begin within the block."""
+        with self._lock:
+            if self._connection is not None and self._path != IN_MEMORY:
+                self._connection.close()
+                self._connection = None
+            yield
+
+    @contextmanager
+    def _transaction(self, mode: str = "DEFERRED") -> Iterator[sqlite3.Connection]:
+        with self._lock:
+            try:
+                db = self._connection = self._connection or _connect(self._path)
+                with db:
+                    db.execute(f"BEGIN {mode}")
+                    yield db
+            except (sqlite3.DatabaseError, OSError) as error:
+                raise ColdStoreUnreachable(
+                    f"The SQLite store {self._path} cannot be used: {error}. Check the file, its "
+                    "folder and the free space.",
+                    store=self._path,
+                ) from error
+
+    def _current_cache(self, db: sqlite3.Connection, embedder: str, size: int) -> VectorCache:
+        """Reads the vectors that any process has added; starts anew when half are deleted."""
+        (rows,) = db.execute("SELECT count(*) FROM entries").fetchone()
+        if self._cache.kind != (embedder, size) or len(self._cache) > 2 * rows + BLOCK:
+            self._cache = VectorCache(embedder, size)
+        added = db.execute(
+            "SELECT key, vector FROM vectors CROSS JOIN entries ON key = vector_key WHERE key > ? "
+            "AND embedder = ? AND typeof(vector) = 'blob' AND length(vector) = ? ORDER BY key",
+            [self._cache.last_key, embedder, size],
+        )
+        while block := added.fetchmany(BLOCK):
+            self._cache.extend(block)
+        return self._cache
+
+
+def _before_fork() -> None:
+    """Closes all SQLite files: a child inherits SQLite's record of file locks, but not the locks.
+
+    With a file open, the parent would later delete the write-ahead log that the child commits to.
+    """
+    held = _forking.held = ExitStack()
+    held.enter_context(_stores_lock)
+    for store in list(_stores):
+        held.enter_context(store.paused())
+
+
+def _after_fork() -> None:
+    vars(_forking).pop("held", ExitStack()).close()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    if not has_full_text():
+        raise InvalidSetting(NO_FULL_TEXT, sqlite=sqlite3.sqlite_version)
+    is_new = path != IN_MEMORY and not Path(path).exists()
+    db = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    try:
+        if is_new:
+            Path(path).chmod(0o600)
+        db.text_factory = methodcaller("decode", "utf-8", "replace")  # quicker than a lambda
+        db.execute("PRAGMA synchronous = FULL")  # Redis deletes its copy after the commit
+        db.execute("PRAGMA temp_store = MEMORY")
+        db.execute("PRAGMA cache_size = -32000")  # KiB
+        if not db.execute("PRAGMA user_version").fetchone()[0]:
+            _use_write_ahead_log(db)
+            db.executescript(_SCHEMA.format(identity=secrets.token_hex(8)))
+    except BaseException:
+        db.close()
+        raise
+    return db
+
+
+def _use_write_ahead_log(db: sqlite3.Connection) -> None:
+    """So a frozen writer stops no reader. For this change SQLite does not wait for locks itself."""
+    deadline = clock.monotonic() + BUSY_TIMEOUT_S
+    while True:
+        try:
+            db.execute("PRAGMA journal_mode = WAL")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or clock.monotonic() > deadline:
+                raise
+            time.sleep(0.01)
+        else:
+            return
+
+
+def _put(db: sqlite3.Connection, row: MemoryRow) -> int:
+    """Stores all but the words. Returns the number of the row, or 0 if it is outdated."""
+    forgotten = "SELECT 1 FROM tombstones WHERE id = ? AND version >= ?"
+    if db.execute(forgotten, [row.id, row.version]).fetchone():
+        return 0
+    stored = db.execute(
+        "SELECT n, version, embedder, vector_key, text FROM entries LEFT JOIN bodies USING (n) "
+        "WHERE id = ?",
+        [row.id],
+    ).fetchone()
+    n, version, embedder, vector_key, text = stored or (None, row.version, "", None, row.text)
+    if version > row.version:
+        return 0
+    tags = _SEPARATOR.join(("", *row.tags, ""))
+    filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement, row.hidden)
+    n = db.execute(  # REPLACE does not run the trigger
+        "REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        [n, row.id, row.version, *filtered, embedder, vector_key],
+    ).lastrowid
+    db.execute("REPLACE INTO bodies VALUES (?, ?, ?)", [n, row.text, row.record])
+    if row.vector or text != row.text:
+        _set_vector(db, row.id, row.embedder if row.vector else "", row.vector)
+    return int(n or 0)
+
+
+def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: bytes) -> None:
+    if old_key := db.execute("SELECT vector_key FROM entries WHERE id = ?", [row_id]).fetchone():
+        db.execute("DELETE FROM vectors WHERE key = ?", old_key)
+        key = db.execute("INSERT INTO vectors (vector) VALUES (?)", [vector]).lastrowid
+        db.execute(
+            "UPDATE entries SET embedder = ?, vector_key = ? WHERE id = ?", [embedder, key, row_id]
+        )
+
+
+def _nearest_matching_keys(
+    db: sqlite3.Connection, estimates: CosineEstimates, where: RowFilter, wanted: int
+) -> list[int]:
+    """The keys of the best vectors whose rows pass a filter. Mostly the first few all pass."""
+    condition, values = _condition(where)
+    passing = f"SELECT vector_key FROM entries WHERE {condition} AND "
+    for amount in (wanted + wanted // 4, 10 * wanted):
+        best = estimates.best(amount)
+        found = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
+        allowed = {key for (key,) in found}
+        if len(allowed) >= wanted or len(best) < amount:
+            return [key for key in best if key in allowed][:wanted]
+    among = [key for (key,) in db.execute(f"{passing} +vector_key > 0", values)]
+    return estimates.among(among).best(wanted)
+
+
+def _rows(
+    db: sqlite3.Connection, condition: str, *values: object, select: str = _SELECT
+) -> dict[int, MemoryRow]:
+    rows = {}
+    for n, *fields in db.execute(select + condition, values):
+        fields[6] = tuple(str(fields[6]).split(_SEPARATOR)[1:-1])
+        fields[9] = bool(fields[9])
+        rows[n] = MemoryRow(*fields)
+    return rows
+
+
+def _condition(where: RowFilter) -> tuple[str, list[Any]]:
+    parts: list[tuple[str, Any]] = [
+        ("hidden <= ?", where.hidden),
+        ("importance >= ?", where.min_importance or None),
+        ("agreement >= ?", where.min_agreement),
+        ("namespace = ?", where.namespace),
+        (f"type {_IN}", json.dumps(where.types) if where.types else None),
+        (f"scope {_IN}", json.dumps(where.scopes) if where.scopes else None),
+        *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
+    ]
+    used = [part for part in parts if part[1] is not None]
+    return " AND ".join(text for text, _ in used), [value for _, value in used]

@@ -1,0 +1,1 @@
+"""Moves entries between the warm and the cold tier."""

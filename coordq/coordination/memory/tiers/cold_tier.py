@@ -1,0 +1,211 @@
+"""A process's access to the cold tier. It checks each time that its store is the fleet's."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar
+
+from coordq.base.untrusted_data import read_each
+from coordq.coordination.memory import calls
+from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.memory.model import MemoryEntry
+from coordq.coordination.memory.search.embedder import MemoryEmbedder
+from coordq.coordination.memory.search.rows import read_stored
+from coordq.coordination.memory.search.steps import MemorySearch
+from coordq.coordination.memory.stores.choose_store import ENV_VAR, ChosenStore, choose_store
+from coordq.coordination.memory.stores.model import MemoryStoreProtocol
+from coordq.coordination.memory.tiers import calls as tier_calls
+from coordq.coordination.memory.tiers import retention
+from coordq.coordination.memory.tiers.calls import BATCH, IN_REDIS, TierStatus
+from coordq.engine import keys
+from coordq.engine.async_concurrency import run_in_thread
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Argument
+from coordq.errors import ColdStoreUnreachable, InvalidSetting, Refused, WrongColdStore
+
+T = TypeVar("T")
+STORE_ERRORS: Final = (ColdStoreUnreachable, WrongColdStore, InvalidSetting)
+TOMBSTONE_MS: Final = 600_000
+"""How long Redis keeps a tombstone at least; and in any case until the store has it."""
+EMBED_S: Final = 1.0
+_log = logging.getLogger("coordq")
+
+
+class ColdTier:
+    """Operations on the cold tier. They raise STORE_ERRORS.
+
+    Each call to the store runs in a thread, so that no event loop waits for it.
+
+    epoch: that of the leader; "" for a client.
+    """
+
+    def __init__(self, engine: AsyncEngine, epoch: str = "") -> None:
+        self.epoch = epoch
+        self.limits = retention.TierLimits()
+        self._engine = engine
+        self._announced_embedder = ""
+
+    @cached_property
+    def _chosen(self) -> ChosenStore:
+        return choose_store(self._engine.address)
+
+    async def blocking(self, function: Callable[..., T], *args: object) -> T:
+        """Calls a function that blocks."""
+        return await run_in_thread(partial(function, *args))
+
+    async def command(self, name: str, key: Callable[[str], str], *args: Argument) -> Any:
+        """A Redis command on one of `memory_keys`."""
+        root = keys.root(self._engine.namespace, calls.SHARD)
+        return await self._engine.execute(calls.SHARD, name, key(root), *args)
+
+    async def chosen(self) -> ChosenStore:
+        """Returns the store of this process. The first call may import a driver."""
+        if "_chosen" not in vars(self):
+            await self.blocking(lambda: self._chosen)
+        return self._chosen
+
+    async def open(self) -> tuple[MemoryStoreProtocol | None, TierStatus]:
+        """Returns the fleet's store, or None if Redis has all entries."""
+        chosen = await self.chosen()
+        status = await self._engine.run(tier_calls.tier_status())
+        store = chosen.store if chosen.file is None or chosen.file.exists() else None
+        if status.has_store and (
+            store is None or await self.blocking(store.identity) != status.identity
+        ):
+            ours = "another store of that name" if chosen.shown == status.shown else chosen.shown
+            raise WrongColdStore(
+                f"The cold entries of this memory are in {status.shown}, and this process has "
+                f"{ours}. Give all clients and supervisors the same {ENV_VAR}; only Postgres "
+                "serves several machines. If that store is lost, call memory.adopt_cold_store().",
+                store=status.shown,
+            )
+        return store, status
+
+    async def bind(self, *, force: bool = False) -> tuple[MemoryStoreProtocol | None, str]:
+        """Makes this process's store the fleet's, if that has none. Returns it and its identity."""
+        chosen = await self.chosen()
+        while True:
+            status = (
+                await self._engine.run(tier_calls.tier_status())
+                if force
+                else (await self.open())[1]
+            )
+            store = chosen.store
+            identity = IN_REDIS if store is None else await self.blocking(store.identity)
+            if identity == status.identity or await self._engine.run(
+                tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
+            ):
+                return store, identity
+
+    async def collect(self, search: MemorySearch) -> None:
+        """Adds the store's candidates to a search.
+
+        Call it after reading the warm index: then an entry that moves is in at least one of them.
+        """
+        try:
+            store, _ = await self.open()
+            if store is None:
+                return
+            await self.blocking(search.collect, [store])
+        except (ColdStoreUnreachable, WrongColdStore) as error:
+            advice = "Meanwhile a search of the tiers hot and warm works."
+            raise type(error)(f"{error} {advice}", code=error.code, **error.facts) from None
+        if search.embedder not in {"", self._announced_embedder}:
+            with suppress(Refused):
+                await self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)
+                self._announced_embedder = search.embedder
+
+    async def get(self, entry_id: str) -> MemoryEntry:
+        """Returns an entry whose text is not in Redis. Raises NotFound (memory-entry-not-found)."""
+        store, _ = await self.open()
+        rows = {} if store is None else await self.blocking(store.get, [entry_id])
+        entries = [stored.entry for stored in read_stored(list(rows.values()))]
+        valid = await self._engine.run(calls.use(entries, 1, count=False, superseded=True))
+        if not valid:
+            raise calls.not_found(entry_id)
+        return valid[0]
+
+    async def forget(self, entry_id: str) -> None:
+        """Deletes the rows of a forgotten entry and of those that were merged with it.
+
+        Their tombstones have the same version. If the store fails, these hide the rows.
+        """
+        try:
+            store, _ = await self.open()
+            if store is not None and (
+                version := await self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
+            ):
+                together = await self._tombstones(version, version)
+                await self.blocking(store.forget, {one.id: one.version for one in together})
+            await self.purge()
+        except STORE_ERRORS as error:
+            _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
+
+    async def purge(self) -> int:
+        """Hands some old tombstones over from Redis to the store. Returns how many."""
+        store, status = await self.open()
+        tombstones = await self._tombstones("-inf", (status.now_ms - TOMBSTONE_MS) * 1000)
+        if not tombstones:
+            return 0
+        if store is not None:
+            await self.blocking(store.forget, {one.id: one.version for one in tombstones})
+        return int(
+            await self._engine.run(
+                tier_calls.move(self.epoch, status.identity, "purge", tombstones)
+            )
+        )
+
+    async def _tombstones(self, lowest: Argument, highest: Argument) -> list[MemoryEntry]:
+        span = (lowest, highest, "WITHSCORES", "LIMIT", 0, BATCH)
+        reply = await self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
+        return read_each(
+            "memory tombstone",
+            lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
+            zip(reply[::2], reply[1::2], strict=True),
+        )
+
+    async def embed_some(self, embedder: MemoryEmbedder) -> set[str]:
+        """Embeds rows that have no vector of a loaded embedder for a second; returns their ids."""
+        store, _ = await self.open()
+        return set() if store is None else await self.blocking(_embed, store, embedder)
+
+    async def describe(self) -> str:
+        """Says where cold entries are kept, without asking the store."""
+        status = await self._engine.run(tier_calls.tier_status())
+        shown = status.shown or (await self.chosen()).shown
+        if shown != IN_REDIS:
+            return shown
+        return (
+            f"Redis, which keeps {self.limits.cold:,} cold entries or "
+            f"{self.limits.cold_bytes >> 20} MiB and then deletes the weakest ({status.dropped:,} "
+            f"so far). To keep all, give clients and supervisors {ENV_VAR}=postgres://..."
+        )
+
+    async def explain(self, entry: MemoryEntry) -> retention.TierExplanation:
+        """Says why an entry is in its tier."""
+        status = await self._engine.run(tier_calls.tier_status())
+        merged = False
+        if entry.superseded_by:
+            both = (entry.id, entry.superseded_by)
+            merged = all(await self.command("HMGET", memory_keys.memory_merged, *both))
+        in_redis = await self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
+        place = "Redis" if in_redis is not None else status.shown or "the cold store"
+        used = await self.command("ZSCORE", memory_keys.memory_review, entry.id)
+        return retention.explain(entry, status.now_ms, place, merged=merged, used=bool(used))
+
+    def close(self) -> None:
+        """Closes the connection to the store. It blocks."""
+        if "_chosen" in vars(self) and self._chosen.store is not None:
+            self._chosen.store.close()
+
+
+def _embed(store: MemoryStoreProtocol, embedder: MemoryEmbedder) -> set[str]:
+    vectors = embedder.embed_rows(store.unembedded(embedder.name, BATCH), EMBED_S)
+    if vectors:
+        store.set_vectors(embedder.name, vectors)
+    return set(vectors)

@@ -1,0 +1,278 @@
+"""Moves entries between the warm and the cold tier, and merges duplicates.
+
+A move first commits the row in the store. Then a script removes the text from Redis, if the entry
+still has the version that was copied. So a mover may die or freeze at any step, and several may
+run at once. A late copy of a forgotten entry meets its tombstone, in Redis or in the store.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from coordq.base.untrusted_data import read_each
+from coordq.coordination.memory import calls
+from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
+from coordq.coordination.memory.search.rows import read_stored, to_row
+from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, unpack_vector
+from coordq.coordination.memory.tiers import calls as tier_calls
+from coordq.coordination.memory.tiers import retention
+from coordq.coordination.memory.tiers.calls import BATCH, Action, Sized
+from coordq.coordination.memory.tiers.cold_tier import TOMBSTONE_MS, ColdTier
+from coordq.coordination.memory.tiers.retention import WARM_STRENGTH, merge_key, strength, surplus
+from coordq.coordination.memory.validation import TAGS_MAX
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.errors import CoordqError, RedisFull
+
+CLIENT_TURN_MS: Final = 10_000
+"""While a client moves entries, or after it failed to, others do not try for so long."""
+REVIEW_MAX: Final = 1000
+"""The most entries in memory:review, as in lua/lib/memory.lua."""
+VECTOR_BYTES_MAX: Final = 4 * 16_000
+_log = logging.getLogger("coordq")
+
+
+class TierMover:
+    """Its operations raise STORE_ERRORS, and for a leader StaleEpoch."""
+
+    def __init__(
+        self, engine: AsyncEngine, cold: ColdTier, counts: Counter[str] | None = None
+    ) -> None:
+        self._engine = engine
+        self.counts: Counter[str] = Counter() if counts is None else counts
+        self._cold = cold
+        self._merge_keys: dict[str, str] = {}
+        """By id, for the entries in Redis, so that each text is read once."""
+
+    async def maintain(self) -> None:
+        """One round of the leader."""
+        sized = await _entries_in_redis(self._engine)
+        with suppress(RedisFull):  # moving makes room
+            if await self._merge([entry for entry, _ in sized]):
+                sized = await _entries_in_redis(self._engine)
+            sized = await self._review(sized)
+        await self._demote(sized)
+
+    def is_overdue(self, added: AddedEntry) -> bool:
+        """Whether the warm tier is so far over its limits that no leader seems to work."""
+        limits = self._cold.limits
+        over = added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
+        return added.near_limit or (over and added.entry.tier == "warm")
+
+    async def is_due(self) -> bool:
+        """Whether the warm tier is so full that the leader should move entries at once."""
+        status = await self._engine.run(tier_calls.tier_status())
+        near_limit = retention.is_near_limit(status.used_bytes, status.limit_bytes)
+        can_move = status.warm > 0 and (await self._cold.chosen()).store is not None
+        return status.warm > 1.02 * self._cold.limits.warm or (near_limit and can_move)
+
+    async def make_room(self) -> None:
+        """Lets one client at a time move the surplus of the warm tier. Errors are logged."""
+        command, key = self._cold.command, memory_keys.memory_moving
+        try:
+            if await command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS):
+                before = self.counts["archive"]
+                await self._demote(await _entries_in_redis(self._engine))
+                if self.counts["archive"] > before:
+                    await command("DEL", key)
+        except CoordqError as error:
+            _log.warning("warm memory entries cannot become cold: %s", error)
+
+    async def update_row(self, entry_id: str) -> None:
+        """Copies the state of an entry to its row, if it has one. Errors are logged."""
+        cold = self._cold
+        try:
+            store, _ = await cold.open()
+            if store is None or not await cold.blocking(store.get, [entry_id]):
+                return
+            state = await cold.command("HGET", memory_keys.memory_known, entry_id)
+            known = [(entry_id.encode(), state)] if state else []
+            entries = read_each("memory entry", tier_calls.without_text, known)
+            lasting = [one for one in entries if one.tier != "hot"]
+            await cold.blocking(_copy, store, await self._with_texts(store, lasting))
+        except CoordqError as error:
+            _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
+
+    async def restore(self) -> bool:
+        """Makes a page of rows known to a Redis that is new to the store; true if more follow."""
+        cold = self._cold
+        store, status = await cold.open()
+        if store is None:
+            return False
+        first_rows = [] if status.has_store else await cold.blocking(store.page, "", 1)
+        if first_rows:
+            await cold.bind()
+        after = await cold.command("HGET", memory_keys.memory_store, "restore_after")
+        if after is None or status.used_bytes > status.limit_bytes:
+            return False
+        rows = await cold.blocking(store.page, after.decode(errors="replace"), BATCH)
+        entries = [stored.entry for stored in read_stored(rows)]
+        deadline_ms, last = status.now_ms + TOMBSTONE_MS // 2, rows[-1].id if rows else ""
+        self.counts["restore"] += await self._engine.run(
+            tier_calls.restore(cold.epoch, deadline_ms, last, entries)
+        )
+        return bool(rows)
+
+    async def _demote(self, sized: Sized) -> None:
+        cold, limits = self._cold, self._cold.limits
+        now_ms, room = await self._time_and_room(sized)
+        leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms, room)
+        still_here = [entry for entry, _ in sized if entry.tier == "cold"]
+        if not leaving and not still_here:
+            return
+        store, identity = await cold.bind()
+        if store is not None:
+            await self._archive(store, identity, [*leaving, *still_here])
+            return
+        if await self._move(identity, "archive", leaving):
+            sized = await _entries_in_redis(self._engine)
+        kept = [one for one in sized if one[0].tier == "cold"]
+        weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
+        if dropped := await self._move(identity, "drop", weakest):
+            _log.warning("%d memory entries are deleted from %s", dropped, await cold.describe())
+
+    async def _time_and_room(self, sized: Sized) -> tuple[int, int | None]:
+        """Returns the time, and the bytes that `maxmemory` leaves for the warm tier.
+
+        Without a store that is None, as without `maxmemory`: a move would free nothing.
+        """
+        status = await self._engine.run(tier_calls.tier_status())
+        if not status.limit_bytes or (await self._cold.chosen()).store is None:
+            return status.now_ms, None
+        return status.now_ms, retention.warm_room(sized, status.used_bytes, status.limit_bytes)
+
+    def _not_warm(self, sized: Sized, now_ms: int, room: int | None) -> list[MemoryEntry]:
+        strong: Sized = []
+        weak: Sized = []
+        for one in sized:
+            (weak if strength(one[0], now_ms) < WARM_STRENGTH else strong).append(one)
+        limits = self._cold.limits
+        over = surplus(strong, now_ms, limits.warm, limits.warm_bytes)
+        if room is not None:
+            in_redis = [(entry, size + retention.TEXT_BYTES) for entry, size in strong]
+            over = max(over, surplus(in_redis, now_ms, limits.warm, room), key=len)
+        return [one[0] for one in weak] + over
+
+    async def _archive(
+        self, store: MemoryStoreProtocol, identity: str, entries: list[MemoryEntry]
+    ) -> None:
+        judged = {entry.id: entry for entry in entries}
+        ids = list(judged)
+        while ids:
+            amount, found = await self._engine.run(calls.read_page(ids))
+            del ids[:amount]
+            found = [one for one in found if one.entry.version == judged[one.entry.id].version]
+            copied, forgotten = await self._cold.blocking(_copy, store, found)
+            await self._move(identity, "archive", [judged[one] for one in copied])
+            await self._move(identity, "drop", [judged[one] for one in forgotten])
+
+    async def _move(self, identity: str, action: Action, entries: list[MemoryEntry]) -> int:
+        changed = 0
+        for batch in chunks(entries, BATCH):
+            changed += await self._engine.run(
+                tier_calls.move(self._cold.epoch, identity, action, batch)
+            )
+        self.counts[action] += changed
+        return changed
+
+    async def _review(self, sized: Sized) -> Sized:
+        """Makes used cold entries warm if they are strong enough, and updates the others' rows.
+
+        Returns the entries in Redis afterwards.
+        """
+        cold = self._cold
+        ids = await cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
+        warm = [one for one in sized if one[0].tier == "warm"]
+        now_ms, room = await self._time_and_room(sized)
+        for batch in chunks(ids, BATCH):
+            store, status = await cold.open()
+            states = await cold.command("HMGET", memory_keys.memory_known, *batch)
+            known = [pair for pair in zip(batch, states, strict=True) if pair[1]]
+            entries = read_each("memory entry", tier_calls.without_text, known)
+            found = await self._with_texts(store, [e for e in entries if e.tier == "cold"])
+            warm += [(one.entry, _size(one)) for one in found]
+            staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
+            if store is not None:
+                await cold.blocking(_copy, store, found)
+            for one in found:
+                if one.entry.id not in staying:
+                    self.counts["promote"] += await self._engine.run(
+                        tier_calls.promote(cold.epoch, one)
+                    )
+            await self._move(status.identity, "review", entries)
+        return await _entries_in_redis(self._engine) if ids else sized
+
+    async def _with_texts(
+        self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
+    ) -> list[StoredEntry]:
+        by_id = {entry.id: entry for entry in entries}
+        rows = {} if store is None else await self._cold.blocking(store.get, list(by_id))
+        found, ids = [], [entry_id for entry_id in by_id if entry_id not in rows]
+        for one in read_stored(list(rows.values())):
+            old = one.entry
+            entry = replace(by_id[old.id], content=old.content, data=old.data, author=old.author)
+            found.append(replace(one, entry=entry))
+        while ids:
+            amount, page = await self._engine.run(calls.read_page(ids))
+            del ids[:amount]
+            found += page
+        return found
+
+    async def _merge(self, entries: list[MemoryEntry]) -> bool:
+        """Merges warm duplicates into the oldest, one each in a round; true if there are any."""
+        entries = [one for one in entries if one.tier == "warm" and not one.superseded_by]
+        keys = self._merge_keys = {one.id: self._merge_keys.get(one.id, "") for one in entries}
+        unread = [entry_id for entry_id, key in keys.items() if not key]
+        while unread:
+            amount, page = await self._engine.run(calls.read_page(unread))
+            del unread[:amount]
+            keys.update((one.entry.id, merge_key(one.entry)) for one in page)
+        oldest: dict[str, MemoryEntry] = {}
+        for entry in sorted(entries, key=lambda one: one.created_us):
+            kept = oldest.setdefault(keys[entry.id] or entry.id, entry)
+            if kept is not entry and len({*kept.tags, *entry.tags}) <= TAGS_MAX:
+                self.counts["merge"] += await self._engine.run(
+                    tier_calls.merge(self._cold.epoch, kept, entry)
+                )
+        return len(oldest) < len(entries)
+
+
+async def _entries_in_redis(engine: AsyncEngine) -> Sized:
+    sized: Sized = []
+    after = None
+    while after != b"":
+        after, page = await engine.run(tier_calls.list_states(after or b""))
+        sized += page
+    return sized
+
+
+def _size(stored: StoredEntry) -> int:
+    return len(calls.encode_body(stored.entry).encode()) + len(stored.vector)
+
+
+def _copy(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
+    """Returns the ids that the store has now, and those that it refused as forgotten."""
+    rows = read_each("memory entry", _cold_row, ((one.entry.id, one) for one in found))
+    store.put(rows)
+    stored = store.get(row.id for row in rows)
+    return list(stored), [row.id for row in rows if row.id not in stored]
+
+
+def _cold_row(_id: str, stored: StoredEntry) -> MemoryRow:
+    """Leaves out what is damaged, for which Postgres would refuse the whole batch."""
+    row = to_row(replace(stored, entry=replace(stored.entry, tier="cold")))
+    if "\0" in "".join((row.id, row.type, row.scope, row.namespace, *row.tags)):
+        raise ValueError("a name contains NUL")
+    size = len(row.vector)
+    fits = 0 < size <= VECTOR_BYTES_MAX and size % 4 == 0 and "\0" not in row.embedder
+    if fits and (abs(unpack_vector(row.vector)) <= 1).all():
+        return row
+    return replace(row, embedder="", vector=b"")

@@ -1,0 +1,183 @@
+"""Checks what callers give to the memory."""
+
+from __future__ import annotations
+
+import json
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, Final
+
+from coordq.base.ids import is_id
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidInput, InvalidOption
+
+TYPES: Final = (
+    "working",
+    "episodic",
+    "semantic",
+    "procedural",
+    "refinement_trace",
+    "expert_consensus",
+)
+TIERS: Final = ("hot", "warm", "cold")
+GLOBAL: Final = "global"
+TAGS_MAX: Final = 32
+TAG_LENGTH_MAX: Final = 120
+DEPTH_MAX: Final = 50
+WORKING_TTL_S: Final = 3600
+TTL_MAX_S: Final = 365 * 86_400
+_ID: Final = re.compile(r"[0-9a-f]{32}")
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
+
+
+def check_text(what: str, text: object, *, may_be_empty: bool = False) -> str:
+    """Returns valid Unicode text. Raises InvalidInput (invalid-memory-entry)."""
+    if not isinstance(text, str):
+        raise InvalidInput(
+            f"{what} is {type(text).__name__}: give text.", code="invalid-memory-entry", field=what
+        )
+    if not may_be_empty and not text.strip():
+        raise InvalidInput(
+            f"{what} is empty: give some text.", code="invalid-memory-entry", field=what
+        )
+    if _SURROGATE.search(text):
+        raise InvalidInput(
+            f"{what} holds half a surrogate pair: give valid Unicode.",
+            code="invalid-memory-entry",
+            field=what,
+        )
+    return text
+
+
+def check_id(entry_id: object) -> str:
+    """Returns the id of an entry. Raises InvalidInput (invalid-name)."""
+    if not isinstance(entry_id, str) or not _ID.fullmatch(entry_id):
+        raise InvalidInput(
+            f"{entry_id!r:.60} is not the id of a memory entry: give its 32 hexadecimal digits.",
+            code="invalid-name",
+        )
+    return entry_id
+
+
+def check_forgettable_id(entry_id: object) -> str:
+    """Returns the id of an entry, or of a task as past work shows it.
+
+    Raises InvalidInput (invalid-name).
+    """
+    return entry_id if isinstance(entry_id, str) and is_id(entry_id) else check_id(entry_id)
+
+
+def check_choice(option: str, value: object, choices: Sequence[str]) -> str:
+    """Returns one of the choices. Raises InvalidOption."""
+    if not isinstance(value, str) or value not in choices:
+        hint = did_you_mean(value, choices) or "."
+        raise InvalidOption(
+            f"{option}={value!r:.60}: use one of {', '.join(choices)}{hint}", option=option
+        )
+    return value
+
+
+def check_fraction(option: str, value: object) -> float:
+    """Returns a number from 0 to 1. Raises InvalidOption."""
+    if not is_number(value, 0, 1):
+        raise InvalidOption(f"{option}={value!r:.60}: give a number from 0 to 1.", option=option)
+    return float(value)
+
+
+def check_scope(scope: object) -> str:
+    """Returns a scope. Raises InvalidOption, InvalidInput (invalid-name)."""
+    if not isinstance(scope, str) or not (scope == GLOBAL or scope.startswith(("team:", "agent:"))):
+        raise InvalidOption(
+            f"scope={scope!r:.60}: use 'global', 'team:<name>' or 'agent:<name>'.", option="scope"
+        )
+    if scope != GLOBAL:
+        check_name(*scope.split(":", 1))
+    return scope
+
+
+def one_or_many(value: object) -> tuple[Any, ...]:
+    """Returns the items of a collection, or a single value as the only item; none for None."""
+    if value is None:
+        return ()
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
+        return (value,)
+    return tuple(value)
+
+
+def check_tags(tags: object) -> tuple[str, ...]:
+    """Returns the tags, each once. Raises InvalidOption."""
+    given = one_or_many(tags)
+    for tag in given:
+        printable = isinstance(tag, str) and tag.isprintable() and tag.strip()
+        if not printable or "," in tag or len(tag) > TAG_LENGTH_MAX:
+            raise InvalidOption(
+                f"The tag {tag!r:.60} is not allowed: use 1 to {TAG_LENGTH_MAX} printable "
+                "characters without a comma.",
+                option="tags",
+            )
+    unique = tuple(dict.fromkeys(unicodedata.normalize("NFC", tag) for tag in given))
+    if len(unique) > TAGS_MAX:
+        raise InvalidOption(
+            f"There are {len(unique)} tags: give at most {TAGS_MAX}.", option="tags"
+        )
+    return unique
+
+
+def ttl_ms(ttl: object, entry_type: str) -> int:
+    """Returns a time to live in milliseconds, or 0 for none.
+
+    Raises InvalidOption (invalid-time).
+    """
+    if ttl is None:
+        return WORKING_TTL_S * 1000 if entry_type == "working" else 0
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if not is_number(seconds, 0.001, TTL_MAX_S):
+        raise InvalidOption(
+            f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.",
+            code="invalid-time",
+            option="ttl",
+        )
+    return round(seconds * 1000)
+
+
+def encode_data(data: object) -> str:
+    """Returns the data of an entry as JSON with sorted keys.
+
+    Raises InvalidInput (invalid-memory-entry).
+    """
+    if data is None:
+        return "{}"
+    if not isinstance(data, Mapping):
+        raise InvalidInput(
+            f"data is {type(data).__name__}: give a dict.",
+            code="invalid-memory-entry",
+            field="data",
+        )
+    try:
+        _check_nested(dict(data), DEPTH_MAX)
+        text = json.dumps(
+            dict(data), ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
+        )
+    except (TypeError, ValueError) as error:
+        raise InvalidInput(
+            f"The data of the entry is not JSON ({error}). Convert it first.",
+            code="invalid-memory-entry",
+            field="data",
+        ) from None
+    return check_text("data", text)
+
+
+def _check_nested(value: object, depth: int) -> None:
+    if depth < 0:
+        raise ValueError(f"it is nested more than {DEPTH_MAX} levels deep")
+    if isinstance(value, dict):
+        if not all(isinstance(key, str) for key in value):
+            raise TypeError("a key is not text")
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for inner in value:
+            _check_nested(inner, depth - 1)

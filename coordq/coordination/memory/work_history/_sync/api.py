@@ -1,0 +1,289 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""The methods of `client.memory` that are about tasks, agents and plans."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final, cast
+
+from coordq.base import features
+from coordq.base.ids import shard_of
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.coordination.memory import calls, validation
+from coordq.coordination.memory.model import AddedEntry, MemoryEntry
+from coordq.coordination.memory.work_history import plan_snapshots, recorder_settings
+from coordq.coordination.memory.work_history._sync import task_summaries
+from coordq.coordination.memory.work_history.assignment import Assignment
+from coordq.coordination.memory.work_history.event_rules import (
+    TASK_EVENT_TAG,
+    MemoryRule,
+    make_rule,
+)
+from coordq.coordination.memory.work_history.task_entries import (
+    describe,
+    ended_entry,
+    merge_past_work,
+    storable,
+)
+from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import chunks
+from coordq.engine.sync_concurrency import run_in_thread
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError, ReadOnly, RedisFull
+from coordq.fleet.agents import arguments as agents
+from coordq.fleet.agents._sync import track_record_cache
+from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory
+from coordq.fleet.agents.run_outcomes import AgentResolver
+from coordq.fleet.agents.track_record import TrackRecord
+from coordq.work.tasks._sync.operations import list_tasks
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.progress import parse_progress
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory._sync.api import MemoryAPI
+
+_LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_consensus")
+_CANDIDATES: Final = 50
+
+_log = logging.getLogger("coordq")
+RUNNING_MAX: Final = 10_000
+"""How many running tasks are read to find those of one agent."""
+ENDED_MAX: Final = 200
+"""How many of the tasks that ended last are read, for each shard and state."""
+
+
+class MemoryAtWork(APIBase):
+    """The base of the memory's API: what it knows without any `add`, and how work uses it."""
+
+    _memory_namespace: str
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self._directory = Directory()
+
+    @property
+    def _memory(self) -> MemoryAPI:
+        return cast("MemoryAPI", self)
+
+    def assignments(self, agent: str = "", *, limit: int = 100) -> list[Assignment]:
+        """Returns the running tasks, each with its agent, progress and blockers.
+
+        agent: only those of this one. limit: 1 to 10,000.
+        """
+        whole("limit", limit, 1, RUNNING_MAX)
+        name = "" if agent == "" else check_name("agent", agent)
+        tasks = self._running(RUNNING_MAX if name else limit)
+        update_directory(self._engine, self._directory)
+        resolver = AgentResolver(self._directory)
+        agents = {task.id: resolver.agent_of(task.worker or "", task.name) for task in tasks}
+        tasks = [task for task in tasks if name in {"", agents[task.id]}][:limit]
+        found = []
+        for shard in range(self._shards):
+            root = keys.root(self._namespace, shard)
+            for page in chunks([task for task in tasks if shard_of(task.id) == shard]):
+                texts = self._engine.execute(
+                    shard, "MGET", *(keys.progress(root, t.id) for t in page)
+                )
+                found += [
+                    Assignment(
+                        task.id,
+                        task.name,
+                        task.queue,
+                        agents[task.id] or None,
+                        (task.worker or "").partition("/")[0],
+                        task.since_ms,
+                        parse_progress(text),
+                    )
+                    for task, text in zip(page, texts, strict=True)
+                ]
+        return sorted(found, key=lambda one: (one.since_ms, one.task_id))
+
+    def free_agents(
+        self, task: str = "", *, role: str = "", capabilities: Collection[str] = ()
+    ) -> list[AgentView]:
+        """Returns the online agents that have room for a task, least busy first.
+
+        The conditions are those of `client.agents.find`; loads are a few seconds old. An agent
+        outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
+        """
+        query = agents.make_query(task=task, role=role, capabilities=capabilities)
+        update_directory(self._engine, self._directory)
+        views = [view for view in self._directory.find(query) if view.load < 1]
+        if all(view.state != OUTSIDE for view in views):
+            return views
+        held = Counter(task.worker for task in self._running(RUNNING_MAX))
+        return [view for view in views if held[view.name] < (view.max_concurrency or 1)]
+
+    def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns what happened to tasks: the best match of `text` first, then the latest.
+
+        These are the events that rules have kept; each shard's last 200 succeeded and 200 failed
+        tasks while their records exist; and the last success and failure of each agent at each task
+        name, which the leader keeps like `track_records`. The last two have the task's id.
+        `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
+        """
+        kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
+        ended = self._ended_tasks(self._directory)
+        ended = task_summaries.without_forgotten(self._engine, ended)
+        summaries = task_summaries.read_summaries(self._engine)
+        return merge_past_work(text, kept, summaries + ended)[:limit]
+
+    def _ended_tasks(self, directory: Directory) -> list[MemoryEntry]:
+        """Describes the latest ended tasks whose records exist, like the entries of rules."""
+        update_directory(self._engine, directory)
+        resolver, found = AgentResolver(directory), []
+        for shard in range(self._shards):
+            for state in (TaskState.SUCCEEDED, TaskState.FAILED):
+                page = self._engine.run(queries.list_tasks(shard, state, limit=ENDED_MAX))
+                for task in page.tasks:
+                    agent = resolver.agent_of(task.worker or "", task.name)
+                    more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
+                    text = describe(task.name, state.value, task, payloads=True)
+                    found.append(ended_entry(task.id, task.name, state.value, agent, text, **more))
+        return found
+
+    def track_records(self) -> list[TrackRecord]:
+        """Returns how the last 32 runs of each agent at each task ended, by agent and task.
+
+        The leader keeps them once the memory has an entry, a rule or a head start. Until then they
+        are taken from the last few hundred events.
+        """
+        update_directory(self._engine, self._directory)
+        found = track_record_cache.read_records(self._engine, self._directory)
+        return sorted(found, key=lambda one: (one.agent, one.task))
+
+    def plan_snapshots(self, plan: str, *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns earlier states of a plan, the latest first, also after the plan was deleted.
+
+        The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
+        status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
+        """
+        view = self._memory.using(plan_snapshots.NAMESPACE)
+        found = view.search(tags=[plan_snapshots.tag_of(plan)], limit=1000, count_use=False)
+        return sorted(found, key=lambda entry: -entry.created_us)[: whole("limit", limit, 1, 1000)]
+
+    def snapshot_plan(self, plan: str) -> AddedEntry:
+        """Takes a snapshot of a plan now; see `plan_snapshots`.
+
+        Raises NotFound (plan-not-found).
+        """
+        make_entry = features.load_operation("read_plan_entry")(self._engine, plan)
+        return self._engine.run(calls.add(run_in_thread(make_entry)))
+
+    def add_solution(
+        self, blocker: str, solution: str, *, importance: float = 0.7, scope: str | None = None
+    ) -> AddedEntry:
+        """Remembers what helped against a blocker, as a `procedural` entry tagged `solution`."""
+        validation.check_text("blocker", blocker)
+        validation.check_text("solution", solution)
+        return self._memory.add(
+            solution, "procedural", importance, ["solution"], scope, data={"blocker": blocker}
+        )
+
+    def solutions(self, blocker: str, *, limit: int = 3) -> list[MemoryEntry]:
+        """Returns up to `limit` (1 to 50) entries that may help against a blocker, best first.
+
+        It leaves out `working` entries, the events of tasks and the traces of failed attempts.
+        """
+        validation.check_text("blocker", blocker)
+        whole("limit", limit, 1, _CANDIDATES)
+        helpful: dict[str, MemoryEntry] = {}
+        # Many failures of one kind can push its solution out of the first search.
+        for types in (("episodic", *_LESSON_TYPES), _LESSON_TYPES):
+            found = self._memory.search(blocker, types, limit=_CANDIDATES, count_use=False)
+            helpful |= {
+                entry.id: entry
+                for entry in found
+                if TASK_EVENT_TAG not in entry.tags and entry.data.get("success") is not False
+            }
+            if len(helpful) >= limit or len(found) < _CANDIDATES:
+                break
+        best = list(helpful.values())[:limit]
+        with suppress(RedisFull, ReadOnly):
+            return self._engine.run(calls.use(best, limit, count=True)) if best else []
+        return best
+
+    def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
+        """Returns the `solutions` of each blocker, for contexts and claims.
+
+        An error is logged and ends the search: a task must not fail for lack of advice.
+        """
+        found: dict[str, MemoryEntry] = {}
+        try:
+            for blocker in filter(str.strip, map(storable, blockers)):
+                found |= {entry.id: entry for entry in self.solutions(blocker)}
+        except CoordqError as error:
+            _log.warning("the memory was not searched for solutions: %s", error)
+        return list(found.values())
+
+    def set_rule(
+        self,
+        name: str,
+        events: Collection[str] = ("failed",),
+        *,
+        task: str = "*",
+        queue: str = "*",
+        importance: float = 0.3,
+        tags: Iterable[str] = (),
+        scope: str = "global",
+        payloads: bool = False,
+    ) -> MemoryRule:
+        """Sets a rule by which the leader keeps new events of tasks as episodic entries.
+
+        Each event is kept once, by the first rule in the order of names that matches. Its entry has
+        the tags `task-event` and the event's kind. A rule of the same name is replaced.
+
+        events: any of running, succeeded, failed, retrying, cancelled, skipped, released, crashed,
+            lease-expired, approved, rejected and requeued.
+        task, queue: names, in which * stands for any text.
+        scope: as for `add`; "agent" is the one that ran the task; events without one are skipped.
+        payloads: also keeps the first 500 characters of arguments and result, which may be secret.
+
+        Raises Refused beyond 100 rules.
+        """
+        rule = make_rule(
+            name,
+            events=events,
+            task=task,
+            queue=queue,
+            importance=importance,
+            tags=tags,
+            scope=scope,
+            namespace=self._memory_namespace,
+            payloads=payloads,
+        )
+        return self._engine.run(recorder_settings.set_rule(rule))
+
+    def rules(self) -> list[MemoryRule]:
+        """Returns the rules of all namespaces of the memory, by name."""
+        return [rule for _, rule in (self._engine.run(recorder_settings.get_settings())).rules]
+
+    def delete_rule(self, name: str) -> bool:
+        """Deletes a rule; its entries stay. Returns whether it existed."""
+        call = recorder_settings.delete_rule(name)
+        existed = name in {rule.name for rule in self.rules()}
+        self._engine.run(call)
+        return existed
+
+    def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
+        """Gives idle agents with a clearly better track record at similar tasks the first claim.
+
+        head_start: for so many seconds, at most 10, worse agents leave a new task to them; after
+            that anybody takes it. 0 ends the preference within ten seconds.
+
+        It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
+        fewer than three such runs, or with none in the last ten minutes, leaves nothing to others.
+        """
+        seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
+        self._engine.run(recorder_settings.set_head_start(seconds))
+
+    def _running(self, limit: int) -> list[Task]:
+        return list_tasks(self._engine, state=TaskState.RUNNING, queue="", name="", limit=limit)

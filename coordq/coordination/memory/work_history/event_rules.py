@@ -1,0 +1,89 @@
+"""Rules that say which events of tasks are kept as episodic entries."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.names import check_name
+from coordq.coordination.memory.model import new_entry
+from coordq.errors import InvalidOption
+
+EVENT_WORDING: Final = {
+    "running": "was started",
+    "succeeded": "succeeded",
+    "failed": "failed",
+    "retrying": "failed and is tried again",
+    "cancelled": "was cancelled",
+    "skipped": "was skipped",
+    "released": "was released",
+    "crashed": "crashed its process",
+    "lease-expired": "lost its lease",
+    "approved": "was approved",
+    "rejected": "was rejected",
+    "requeued": "was requeued",
+}
+"""The events that a rule can keep, and how an entry says it."""
+TASK_EVENT_TAG: Final = "task-event"
+OWN_SCOPE: Final = "agent"
+_PATTERN: Final = re.compile(r"[^\s\[\]]{1,200}")
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryRule(JSONFields):
+    """Which events of tasks are kept, and as what; see `client.memory.set_rule`."""
+
+    name: str
+    events: tuple[str, ...]
+    task: str
+    queue: str
+    importance: float
+    tags: tuple[str, ...]
+    scope: str
+    namespace: str
+    payloads: bool
+
+    def matches(self, event: str, *, task: str, queue: str) -> bool:
+        """Returns whether it keeps this kind of event of such a task."""
+        return (
+            event in self.events and fnmatchcase(task, self.task) and fnmatchcase(queue, self.queue)
+        )
+
+
+def make_rule(name: str, **given: Any) -> MemoryRule:
+    """Makes a rule from all of its fields. Raises the InvalidInput errors."""
+    check_name("rule", name)
+    events, tags, scope = given.pop("events"), given.pop("tags"), given["scope"]
+    if (
+        not isinstance(events, list | tuple | set | frozenset)
+        or not events
+        or not all(isinstance(one, str) and one in EVENT_WORDING for one in events)
+    ):
+        raise InvalidOption(
+            f"events={events!r}: give a list of some of {', '.join(EVENT_WORDING)}.",
+            option="events",
+        )
+    for option in ("task", "queue"):
+        if not isinstance(given[option], str) or not _PATTERN.fullmatch(given[option]):
+            raise InvalidOption(
+                f"{option}={given[option]!r}: give a name, in which * stands for any text.",
+                option=option,
+            )
+    if not isinstance(given["payloads"], bool):
+        raise InvalidOption(
+            f"payloads={given['payloads']!r} is not True or False.", option="payloads"
+        )
+    # Entries are checked here, as the leader has nobody to report an error to.
+    sample = new_entry(
+        name,
+        importance=given["importance"],
+        tags=tags,
+        scope="global" if scope == OWN_SCOPE else scope,
+        namespace=given["namespace"],
+    )
+    for event in events:
+        new_entry(name, tags=[*sample.tags, TASK_EVENT_TAG, event])
+    return MemoryRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **given)

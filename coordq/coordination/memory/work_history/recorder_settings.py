@@ -1,0 +1,130 @@
+"""Reads and changes what the leader records: rules for events, and the preference at claims."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.ids import new_id
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.base.untrusted_data import count_or_zero, read_each, read_ms
+from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import MemoryEntry
+from coordq.engine.call import Call
+from coordq.errors import InvalidOption, Refused
+from coordq.fleet.agents.track_record import TrackRecord
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory.work_history.event_rules import MemoryRule
+
+HEAD_START_MAX_S: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class RecorderSettings:
+    """What is recorded, and how far that has come."""
+
+    rules: list[tuple[int, MemoryRule]]
+    """By name, each with the time in milliseconds from which it holds."""
+    head_start_ms: int
+    cursors: dict[bytes, bytes]
+    """By shard, the position of the last event that was recorded."""
+    active: bool
+    """Whether the fleet uses memory: it has an entry, a rule or a head start."""
+    now_ms: int
+
+
+def get_settings() -> Call[RecorderSettings]:
+    """Reads the settings. A damaged rule is logged and left out."""
+
+    def read(reply: Any) -> RecorderSettings:
+        fields, cursors = (dict(zip(flat[::2], flat[1::2], strict=True)) for flat in reply[:2])
+        active = bool(fields or reply[2])
+        head_start_ms = count_or_zero(fields.pop(b"head-start", b"").partition(b" ")[2])
+        rules = read_each("memory rule", _read_rule, sorted(fields.items()))
+        return RecorderSettings(rules, head_start_ms, cursors, active, reply[3])
+
+    return Call("memory/get_recorder_settings", 0, (), read)
+
+
+def _read_rule(_: bytes, value: bytes) -> tuple[int, MemoryRule]:
+    from coordq.coordination.memory.work_history.event_rules import make_rule
+
+    since, _, text = value.partition(b" ")
+    return read_ms(since), make_rule(**read_json(text))
+
+
+def set_rule(rule: MemoryRule) -> Call[MemoryRule]:
+    """Stores a rule. The reply raises Refused when there are too many."""
+
+    def read(stored: int) -> MemoryRule:
+        if not stored:
+            raise Refused(f"Rule {rule.name!r} was not set, as there are 100 rules: delete one.")
+        return rule
+
+    return Call(
+        "memory/configure_recorder", 0, (f"rule:{rule.name}", json.dumps(rule.to_json())), read
+    )
+
+
+def delete_rule(name: str) -> Call[bool]:
+    """Deletes a rule, if it exists. Raises InvalidInput (invalid-name)."""
+    return Call("memory/configure_recorder", 0, (f"rule:{check_name('rule', name)}", ""), bool)
+
+
+def set_head_start(seconds: float) -> Call[bool]:
+    """Sets the head start of better agents; 0 ends it. Raises InvalidOption."""
+    if not is_number(seconds) or not 0 <= seconds <= HEAD_START_MAX_S:
+        raise InvalidOption(
+            f"head_start={seconds!r}: give seconds from 0 to {HEAD_START_MAX_S}.",
+            option="head_start",
+        )
+    return Call(
+        "memory/configure_recorder", 0, ("head-start", math.ceil(seconds * 1000) or ""), bool
+    )
+
+
+def record(
+    epoch: int,
+    shard: int | str,
+    span: tuple[bytes, bytes],
+    runs: Iterable[TrackRecord],
+    entries: Iterable[MemoryEntry],
+    *,
+    summaries: Iterable[str] = (),
+) -> Call[bool]:
+    """Stores what the events after `span[0]` up to `span[1]` gave, if the cursor is still there.
+
+    The reply says whether it was, and raises Refused (memory-full) and StaleEpoch.
+    """
+
+    def read(reply: bytes) -> bool:
+        if reply == b"full":
+            raise Refused(
+                "Events of tasks wait, because the warm tier of the memory is full. Check that the "
+                "cold store works, or keep fewer events.",
+                code="memory-full",
+                tier="warm",
+            )
+        return reply == b"ok"
+
+    lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
+    added = (value for entry in entries for value in calls.add(entry).args)
+    return Call(
+        "memory/record_work", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
+    )
+
+
+def forget_summary(task_id: str, version: int | None) -> Call[bool]:
+    """Removes the outcome of a task from past work. Returns whether it was there.
+
+    version: of the task at that outcome. None only removes the task's summaries.
+    """
+    return Call(
+        "memory/forget_work", 0, (new_id(), task_id, "" if version is None else version), bool
+    )

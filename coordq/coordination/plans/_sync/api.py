@@ -1,0 +1,98 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.plans`: plans that many agents edit at once, also while they are cut off."""
+
+from __future__ import annotations
+
+import math
+import os
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Self
+
+from coordq.base.number_validation import whole
+from coordq.coordination.plans import calls
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans._sync.plan import Plan
+from coordq.coordination.plans.calls import PlanInfo, PlanOptions
+from coordq.coordination.plans.replication._sync import storage
+from coordq.coordination.plans.replication.open_plans import OpenPlans
+from coordq.coordination.plans.replication.stored_plan import first_cursor
+from coordq.engine import keys
+from coordq.engine import sync_concurrency as concurrency
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_engine import Engine
+from coordq.errors import InvalidOption
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+
+
+class PlansAPI(APIBase):
+    """Shared plans. Opening one needs `pip install 'coordq[plans]'`."""
+
+    def __init__(self, engine: Engine, client: Any) -> None:
+        super().__init__(engine)
+        self._client = client
+        self._by_pid: dict[int, OpenPlans] = {}
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client)
+
+    def _open_plans(self) -> OpenPlans:
+        engine, pid = self._engine, os.getpid()
+        return self._by_pid.get(pid) or self._by_pid.setdefault(
+            pid, OpenPlans(engine.address, engine.shards, engine.redis_timeout_s)
+        )
+
+    def open(
+        self,
+        name: str,
+        *,
+        me: str,
+        create: bool = True,
+        trim_after: int | None = None,
+        conflict_window: float | timedelta | None = None,
+    ) -> Plan:
+        """Returns a new replica of a plan. It syncs in the background until it is closed.
+
+        me: the author of its edits. Several replicas may have the same.
+        create: whether a plan that does not exist is created.
+        trim_after: edits after which the history is replaced by a snapshot, 10 to 100,000. It is
+            stored for all replicas; a new plan has 5,000. A longer history opens more slowly.
+        conflict_window: concurrent writes to a field are reported only if they were made within so
+            many seconds. By default all are. It is fixed when the plan is created.
+
+        Raises InvalidInput (invalid-name), InvalidOption, NotFound (plan-not-found),
+        UnrecognizedData.
+        """
+        if type(create) is not bool:
+            raise InvalidOption(f"create={create!r} must be True or False.", option="create")
+        edits = 0 if trim_after is None else whole("trim_after", trim_after, 10, 100_000)
+        window_s = arguments.timeout("conflict_window", conflict_window)
+        options = PlanOptions(edits, 0 if window_s is None else max(1, math.ceil(window_s * 1000)))
+        plans = self._open_plans()
+        opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
+        return Plan(self._client, plans, concurrency.result_of(opening))
+
+    def list(self) -> list[PlanInfo]:
+        """Returns all plans, by name."""
+        return storage.list_plans(self._engine)
+
+    def delete(self, name: str) -> bool:
+        """Deletes a plan with its history and conflicts; returns whether it existed.
+
+        Its open replicas raise NotFound (plan-not-found) once they hear of it. Raises InvalidInput
+        (invalid-name).
+        """
+        at = first_cursor(name, self._shards)
+        key = plan_keys.plan(keys.root(self._namespace, at.shard), name)
+        plan_id = self._engine.execute(at.shard, "HGET", key, "id")
+        self._engine.run(calls.delete(replace(at, id=(plan_id or b"").decode(errors="replace"))))
+        return plan_id is not None
+
+    def close(self) -> None:
+        """Closes all open plans; edits that cannot be sent are logged. The client calls it."""
+        concurrency.run_in_thread(self._open_plans().close)

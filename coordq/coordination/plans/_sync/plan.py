@@ -1,0 +1,115 @@
+# Generated from ../plan.py by scripts/generate_sync_client.py: do not edit.
+"""An open plan: a local replica that syncs with all others through Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any, Self
+
+from coordq.base.untrusted_data import read_each
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.model import PlanChange, PlanConflict
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.replication.open_plans import OpenPlans
+from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
+from coordq.coordination.plans.runs._sync.api import PlanTasks
+from coordq.coordination.plans.stored_conflicts import read_conflict
+from coordq.engine import keys
+from coordq.engine import sync_concurrency as concurrency
+from coordq.engine._sync.api_base import APIBase
+from coordq.errors import ClientClosed
+from coordq.work.tasks import arguments
+
+
+class Plan(PlanTasks):
+    """A replica of a shared plan, which threads may share. Made by `client.plans.open`.
+
+    Reads and edits are local and never wait for Redis. Edits are sent in the background; until
+    `sync` or `close` has returned, they may end with the process.
+    """
+
+    def __init__(self, client: Any, plans: OpenPlans, replicator: Replicator) -> None:
+        PlanView.__init__(self, replicator.replica)
+        APIBase.__init__(self, client.engine)
+        self._client, self._plans, self._replicator = client, plans, replicator
+        self.name, self.me = replicator.name, replicator.steps.me
+
+    @property
+    def unsent(self) -> int:
+        """How many edits of this replica Redis has not acknowledged."""
+        return self._replicator.replica.unsent
+
+    def sync(self) -> None:
+        """Waits until Redis has all edits made here so far, and this replica all that Redis had.
+
+        Raises RedisUnreachable, RedisFull or ReadOnly; the edits are kept, and sent when that is
+        possible. Raises NotFound (plan-not-found) after the plan was deleted.
+        """
+        self._call(self._replicator.sync)
+
+    def go_offline(self) -> None:
+        """Stops sending and receiving. A lost connection needs neither this nor `go_online`."""
+        self._call(self._replicator.stop)
+
+    def go_online(self) -> None:
+        """Sends and receives again, and waits like `sync`."""
+        self._call(self._replicator.start)
+        self.sync()
+
+    def trim(self) -> None:
+        """Replaces the history by a snapshot now, as writers do by themselves; errors as `sync`."""
+        self._call(self._replicator.trim)
+
+    def conflicts(self) -> list[PlanConflict]:  # type: ignore[override, unused-ignore]
+        """Syncs, and returns the conflicts that any replica has found: each once, oldest first.
+
+        Redis keeps the newest 1,000, in at most 400 KB, also across trims. A value is cut after
+        1,000 characters. Raises like `sync`.
+        """
+        self._call(self._replicator.report_all)
+        cursor = self._replicator.steps.cursor
+        key = plan_keys.plan_conflicts(keys.root(self._namespace, cursor.shard), cursor.name)
+        texts = self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
+        return read_each("conflict", read_conflict, zip(texts))
+
+    def watch(self, timeout: float | timedelta | None = None) -> Iterator[PlanChange]:
+        """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
+
+        timeout: it ends after so many seconds without a change.
+
+        Of changes that were trimmed before they arrived, it yields the result. A watcher that is
+        over 10,000 changes behind misses the oldest. Raises InvalidOption (invalid-time), NotFound
+        (plan-not-found).
+        """
+        return self._changes(self._replicator.new_buffer(), arguments.timeout("timeout", timeout))
+
+    def _changes(self, buffer: ChangeBuffer, timeout_s: float | None) -> Iterator[PlanChange]:
+        while True:
+            try:
+                self._call(lambda: self._replicator.wait_for_changes(buffer, timeout_s))
+            except ClientClosed:
+                if self._replicator.is_inherited:
+                    raise
+            if not buffer.changes:
+                return
+            while buffer.changes:
+                yield buffer.changes.popleft()
+
+    def close(self) -> None:
+        """Sends the unsent edits, also when offline, and stops syncing. Reads still work.
+
+        Raises like `sync`; then the plan is closed too, and those edits are lost.
+        """
+        one, plans = self._replicator, self._plans
+        if not (one.is_closed or one.is_inherited):
+            concurrency.result_of(plans.thread.submit(lambda: plans.close_plan(one)))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Plan {self.name!r} as {self.me!r}>"

@@ -1,0 +1,147 @@
+"""Calls of the scripts in lua/plan, and their replies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import count_or_zero
+from coordq.engine.call import Argument, Call
+
+T = TypeVar("T")
+START: Final = "0-0"
+LIST_PAGE: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class PlanInfo(JSONFields):
+    """What Redis stores of a plan. `(generation, deltas)` changes with each edit."""
+
+    name: str
+    created_ms: int
+    updated_ms: int
+    generation: int
+    """How often its history was trimmed."""
+    deltas: int
+    """The entries of its stream."""
+    stored_bytes: int
+    """Of its snapshot and its deltas."""
+    conflicts: int
+    """How many were reported, also those that are no longer kept."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanOptions:
+    """What all replicas of a plan share; 0 is the default of each. See `client.plans.open`."""
+
+    trim_after: int = 0
+    window_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PlanCursor:
+    """What a replica knows about the stored plan, and how far it has read; see lua/lib/plan.lua."""
+
+    name: str
+    shard: int
+    id: str = ""
+    generation: int = 0
+    snapshot_id: str = ""
+    snapshot_bytes: int = 0
+    is_sealed: bool = False
+    last: str = START
+    position: str = START
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether all that the stream had was read."""
+        return self.position == self.last
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaPage:
+    """A reply of plans/exchange."""
+
+    verdict: str
+    cursor: PlanCursor
+    deltas: Sequence[bytes] = ()
+
+
+def shard_of_plan(name: str, shards: int) -> int:
+    """Returns the shard that has all keys of a plan."""
+    return crc32(name.encode()) % shards
+
+
+def _call(script: str, at: PlanCursor, read: Callable[[Any], T], *args: Argument) -> Call[T]:
+    return Call(script, at.shard, (at.name, *args), read)
+
+
+def _ignore(_reply: object) -> None:
+    return None
+
+
+def create(at: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanOptions]:
+    """Creates the plan unless it exists, or the id is "". The result is the options that it has."""
+    args = (plan_id, options.trim_after, options.window_ms)
+    return _call("plans/create", at, lambda reply: PlanOptions(*reply), *args)
+
+
+def exchange(at: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPage]:
+    """Appends a delta, if one is given, and reads on from the cursor."""
+
+    def read(reply: list[Any]) -> DeltaPage:
+        if len(reply) == 1:
+            return DeltaPage(reply[0].decode(), at)
+        verdict, plan_id, generation, snapshot_id, size, sealed, last, position, deltas = reply
+        stored = (plan_id.decode(), generation, snapshot_id.decode(), size, bool(sealed))
+        cursor = PlanCursor(at.name, at.shard, *stored, last.decode(), position.decode())
+        return DeltaPage(verdict.decode(), cursor, deltas)
+
+    args = (at.id, at.snapshot_id, at.position, at.last, delta, edits)
+    return _call("plans/exchange", at, read, *args)
+
+
+def begin_trim(at: PlanCursor, snapshot_id: str) -> Call[bool]:
+    """Seals the stream; the result is whether the caller makes the snapshot."""
+    return _call("plans/begin_trim", at, bool, at.id, at.snapshot_id, snapshot_id)
+
+
+def stage_chunk(at: PlanCursor, snapshot_id: str, number: int, chunk: bytes) -> Call[bool]:
+    """Stores a part of a snapshot; the result is whether that is still needed."""
+    return _call("plans/stage_chunk", at, bool, at.id, at.snapshot_id, snapshot_id, number, chunk)
+
+
+def finish_trim(at: PlanCursor, snapshot_id: str, chunks: int, size: int) -> Call[bool]:
+    """Starts the next generation; the result is whether it has this snapshot."""
+    args = (at.id, at.snapshot_id, snapshot_id, at.position, chunks, size)
+    return _call("plans/finish_trim", at, bool, *args)
+
+
+def add_conflicts(at: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> Call[None]:
+    """Stores conflicts, each given as a hash of its id and its JSON."""
+    words = (word for conflict in conflicts for word in conflict)
+    return _call("plans/add_conflicts", at, _ignore, at.id, at.snapshot_id, *words)
+
+
+def compare_digest(at: PlanCursor, digest: str, by: str) -> Call[bool]:
+    """The result is whether another replica that has read as far has another digest."""
+    return _call("plans/compare_digest", at, bool, at.position, digest, by)
+
+
+def delete(at: PlanCursor) -> Call[None]:
+    """Deletes the plan if it has the cursor's id."""
+    return _call("plans/delete", at, _ignore, at.id)
+
+
+def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:
+    """Lists the plans of a shard whose names come after `after`."""
+    return Call("plans/list", shard, (after, LIST_PAGE), lambda rows: [_info(*row) for row in rows])
+
+
+def _info(name: bytes, deltas: int, fields: list[bytes | None]) -> PlanInfo:
+    created, updated, generation, size, stream, conflicts = map(count_or_zero, fields or [None] * 6)
+    shown = name.decode(errors="replace")
+    return PlanInfo(shown, created, updated, generation, deltas, size + stream, conflicts)

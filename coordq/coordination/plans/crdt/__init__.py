@@ -1,0 +1,1 @@
+"""One replica of a plan: edits, merges and conflicts, without I/O."""

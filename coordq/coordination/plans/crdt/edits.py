@@ -1,0 +1,200 @@
+"""The format of edits, and the checks that both local and received edits must pass."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from pydantic_core import from_json
+
+from coordq.base.names import KEY_MAX, NAME, check_name
+from coordq.base.number_validation import is_number
+from coordq.base.untrusted_data import has_shape
+from coordq.errors import InvalidInput
+
+EDIT_BYTES_MAX: Final = 256 * 1024
+TITLE_MAX: Final = 1000
+DEPTH_MAX: Final = 32
+AMOUNT_MAX: Final = 2**53
+TIME_MAX_MS: Final = 2**47
+PRIORITIES: Final = ("critical", "high", "normal", "low")
+SHARED_KINDS: Final = ("register", "map", "set", "counter")
+_SHOWN_MAX: Final = 4096
+
+to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
+"""Canonical JSON. It also tells 1, 1.0 and True apart, which `==` does not."""
+
+
+def hash_of(*values: Any, size: int = 8) -> str:
+    """A hash of JSON values that every replica computes alike. size: in bytes."""
+    return blake2b(to_json(values).encode(), digest_size=size).hexdigest()
+
+
+def shortened(value: Any) -> Any:
+    """The value itself, or the start of its JSON if that is long."""
+    text = to_json(value)
+    return value if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
+
+
+def both_from_tasks(one: str, other: str) -> bool:
+    """Whether two writers only copy the state of a task, so that a lost write loses nothing."""
+    return one.startswith("task:") and other.startswith("task:")
+
+
+class FieldWrite(NamedTuple):
+    """What an edit does to one field; see `PlanChange`."""
+
+    item: str
+    field: str
+    action: str
+    value: Any = None
+    observed: Sequence[str] = ()
+    """For a label: the edits that had added it, as far as the writer knew."""
+
+    @property
+    def removes_item(self) -> bool:
+        """Whether it removes its item."""
+        return self.field == "exists" and self.action == "unset"
+
+
+class PlanEdit(NamedTuple):
+    """Writes that take effect together. Each writer numbers its edits from 1."""
+
+    writer: str
+    number: int
+    by: str
+    at_ms: int
+    writes: Sequence[FieldWrite]
+
+    @property
+    def id(self) -> str:
+        """It stays the same when the edit is repeated after a trim."""
+        return f"{self.writer}#{self.number}"
+
+    def text(self) -> str:
+        """The edit as JSON."""
+        return to_json([*self[:4], *(one if one.observed else one[:4] for one in self.writes)])
+
+
+def read_edit(text: Any) -> PlanEdit:
+    """Parses `PlanEdit.text`. Raises ValueError or TypeError if coordq did not write it."""
+    writer, number, by, at_ms, *writes = from_json(text)
+    check_origin(writer, number, by, at_ms)
+    return PlanEdit(writer, number, by, at_ms, [check_write(FieldWrite(*one)) for one in writes])
+
+
+def check_origin(writer: str, number: int, by: str, at_ms: int) -> None:
+    """Raises ValueError or TypeError unless these can say who made an edit, and when."""
+    _check_names(writer, by)
+    whole = type(number) is int and type(at_ms) is int
+    if not (whole and 1 <= number <= AMOUNT_MAX and 0 <= at_ms <= TIME_MAX_MS):
+        raise ValueError("the number or the time of an edit is out of range")
+
+
+@lru_cache(maxsize=1024)
+def _check_names(writer: str, by: str) -> None:
+    check_name("writer", writer)
+    check_name("agent", by)
+
+
+def _is_name(value: object) -> bool:
+    return isinstance(value, str) and NAME.match(value) is not None
+
+
+def _is_text(value: object, least: int, most: int) -> bool:
+    return isinstance(value, str) and least <= len(value) <= most
+
+
+FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
+    "title": (lambda value: _is_text(value, 0, TITLE_MAX), "text of at most 1,000 characters"),
+    "status": (_is_name, "a name such as todo, running, blocked or done"),
+    "assignee": (lambda value: _is_text(value, 0, KEY_MAX), "text of at most 200 characters"),
+    "progress": (lambda value: is_number(value, 0, 100), "a number from 0 to 100"),
+    "priority": (lambda value: value in PRIORITIES, f"one of {', '.join(PRIORITIES)}"),
+    "estimate": (lambda value: is_number(value, 0, 1e9), "seconds, or a duration such as '90m'"),
+    "role": (lambda value: value == "" or _is_name(value), "a name"),
+    "capabilities": (lambda value: has_shape(value, [str]), "a list of names"),
+    "task": (lambda _: True, "JSON"),
+    "flow": (lambda _: True, "JSON"),
+    "args": (lambda value: isinstance(value, dict), "a dict of arguments"),
+    "options": (lambda value: isinstance(value, dict), "a dict of task options"),
+    "after": (lambda value: has_shape(value, [str]), "a list of items"),
+    "run": (_is_name, "the id of a task or flow"),
+}
+"""The fields of an item that hold one value: the test for it, and how errors describe it."""
+
+
+def check_write(write: FieldWrite) -> FieldWrite:
+    """Returns `write` if it is valid. Raises InvalidInput (invalid-plan-edit, invalid-name)."""
+    item, field, action, value, _ = write
+    is_plain = type(value) is str and value.isascii() and action == "set" and field in FIELD_RULES
+    if is_plain and NAME.match(item) and FIELD_RULES[field][0](value):
+        return write  # the usual case, which every replica checks for every edit
+    kind, slash, name = str.rpartition(item, "/")
+    check_name(kind or "item", name)
+    wanted = "a known kind of value" if slash and kind not in SHARED_KINDS else _broken_rule(write)
+    depth = DEPTH_MAX + (write.action == "conflict")
+    if wanted is None and not (is_json(write.value, depth) and is_json(write.field)):
+        wanted = (
+            "JSON: valid text, finite numbers of 64 bits, True, False, None, lists, and dicts with "
+            f"text as keys, at most {DEPTH_MAX} levels deep"
+        )
+    if wanted is not None:
+        raise invalid(write.item, write.field, write.value, wanted)
+    return write
+
+
+def invalid(item: str, field: str, value: object, wanted: str) -> InvalidInput:
+    """The error for a value that a field cannot take."""
+    try:
+        shown = repr(value)
+    except (ValueError, RecursionError):
+        shown = f"this {type(value).__name__}"
+    return InvalidInput(
+        f"{field!r:.60} of {item!r} cannot take {shown:.60}: give {wanted}.",
+        code="invalid-plan-edit",
+        item=item,
+        field=field,
+    )
+
+
+def _broken_rule(write: FieldWrite) -> str | None:
+    _, field, action, value, observed = write
+    group = str.partition(field, ".")[:2]
+    if action == "set" and field in FIELD_RULES:
+        test, wanted = FIELD_RULES[field]
+        return None if test(value) else wanted
+    wanted = "a known field and action"
+    if action in {"add", "discard"}:
+        valid = field == "labels" and _is_text(value, 1, KEY_MAX)
+        valid = valid and all(type(one) is str and one.isascii() for one in observed)
+        wanted = f"text of 1 to {KEY_MAX} characters"
+    elif action == "increment":
+        valid = group == ("counters", ".") and is_number(value, -AMOUNT_MAX, AMOUNT_MAX)
+        wanted = "a number from -2**53 to 2**53"
+    elif action == "splice":
+        valid = field == "description" and has_shape(value, [[(int, str, None)]])
+    elif action == "conflict":
+        valid = has_shape(value, {"kept": object, "lost": object, "kept_by": str})
+    else:
+        known = field in FIELD_RULES or field == "exists"
+        valid = action in {"set", "unset"} and (known or field.startswith(("fields.", "reads.")))
+    return None if valid else wanted
+
+
+def is_json(value: Any, depth: int = DEPTH_MAX) -> bool:
+    """Whether a value arrives as it is sent."""
+    if isinstance(value, str):
+        return value.isascii() or value.encode(errors="replace").decode() == value
+    if isinstance(value, list):
+        return depth > 0 and all(is_json(one, depth - 1) for one in value)
+    if isinstance(value, dict):
+        keys_valid = all(isinstance(key, str) and is_json(key) for key in value)
+        return keys_valid and is_json(list(value.values()), depth)
+    if isinstance(value, float):
+        return math.isfinite(value)
+    return value is None or (isinstance(value, int) and abs(value) < 2**64)

@@ -1,0 +1,236 @@
+"""A plan between two trims: a snapshot, and the edits that were made on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from coordq.base.untrusted_data import log_unreadable
+from coordq.coordination.plans.crdt.edit_order import compare_trimmed, extended_order
+from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, read_edit
+from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
+from coordq.coordination.plans.crdt.loro_document import Clock, EditPosition, LoroDocument
+from coordq.coordination.plans.crdt.snapshot import PlanSnapshot
+from coordq.coordination.plans.model import PlanConflict
+from coordq.fleet.bus.causal.clock import CausalRelation
+
+WRITERS_KEPT: Final = 4096
+"""A snapshot knows the last edit of so many writers, and of all since the snapshot before it."""
+_CHECKSUM_BYTES: Final = 6
+_SHORT_EDIT: Final = 500
+"""Characters; longer edits are not cached."""
+
+
+class _LogEntry(NamedTuple):
+    """An edit with its position in the log."""
+
+    position: EditPosition
+    id: str
+    writer: str
+    number: int
+    writes: list[AppliedWrite]
+
+
+def _log_entry(position: EditPosition, edit: PlanEdit) -> _LogEntry:
+    writer, number, by, at_ms, writes = edit
+    edit_id = edit.id
+    applied = [AppliedWrite(position, write, edit_id, by, at_ms) for write in writes]
+    return _LogEntry(position, edit_id, writer, number, applied)
+
+
+def _parse_entry(position: EditPosition, text: str) -> _LogEntry:
+    return _log_entry(position, read_edit(text))
+
+
+_parse_entry_cached: Final = lru_cache(maxsize=1024)(_parse_entry)
+"""The replicas of a process receive the same edits, and none changes them."""
+
+
+class PlanGeneration:
+    """The values of a plan, which are the same for all that have the same edits."""
+
+    def __init__(self, base: PlanSnapshot, peer: int) -> None:
+        self.base = base
+        self.document = LoroDocument(peer, base.texts)
+        self.writers = dict(base.writers)
+        self.readers = set(base.readers)
+        self.log: list[AppliedWrite] = []
+        """The writes since the snapshot, in the order of their arrival."""
+        self.positions: dict[str, EditPosition] = {}
+        self.next_counter = 0
+        self._items: dict[str, ItemState] = {}
+        self._changed: dict[str, ItemState] = {}
+        """For each item that has changed, its values in the snapshot."""
+        self._unapplied: dict[str, list[AppliedWrite]] = {}
+        """Writes wait here until their item is used: parsing it costs the most."""
+        self._created: dict[str, EditPosition] = {}
+
+    def item(self, name: str) -> ItemState:
+        """The state of an item or a shared value; an empty one if there is none."""
+        return self._item_to_change(name) if name in self._unapplied else self._parsed(name)
+
+    def _parsed(self, name: str) -> ItemState:
+        if name not in self._items and name in self.base.lines:
+            try:
+                self._items[name] = ItemState.read(name, self.base.lines[name])
+            except (ValueError, TypeError, ArithmeticError) as error:
+                log_unreadable("plan item", name, error)
+                self._items[name] = ItemState(name)
+        return self._items.get(name) or ItemState(name)
+
+    def _item_to_change(self, name: str) -> ItemState:
+        if name not in self._changed:
+            self._items[name] = self._parsed(name)
+            self._changed[name] = self._items[name].copy_values()
+        for applied in self._unapplied.pop(name, ()):
+            self._items[name].apply(applied)
+        return self._items[name]
+
+    def _apply_all(self) -> None:
+        for name in list(self._unapplied):
+            self._item_to_change(name)
+
+    def names(self) -> list[str]:
+        """The items and the shared values, in the order of their creation."""
+        self._apply_all()
+        names = [*self.base.lines, *sorted(self._created, key=self._created.__getitem__)]
+        return [name for name in names if name not in self._items or self._items[name].exists]
+
+    def has_edit(self, edit: str) -> bool:
+        """Whether the edit with this id is known to have arrived."""
+        writer, _, number = edit.partition("#")
+        return writer in self.writers and int(number) <= self.writers[writer][0]
+
+    def digest(self) -> int:
+        """The sum of the hashes of all items, so that only changed ones are hashed again."""
+        self._apply_all()
+        unchanged_count = len(self.base.lines) - len(self._changed) + len(self._created)
+        if unchanged_count < len(self._changed) // 4:  # quicker than to hash the changed ones twice
+            unchanged = self.base.lines.keys() - self._changed.keys()
+            rest = sum(self._parsed(one).content_hash() for one in unchanged)
+        else:
+            rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
+        return (rest + sum(self._items[one].content_hash() for one in self._changed)) % (1 << 128)
+
+    def commit(self, edit: PlanEdit, text: str) -> None:
+        """Makes a valid edit of this replica. text: its JSON."""
+        for write in edit.writes:
+            if write.action == "splice":
+                merged = self.document.splice(write.item, write.value)
+                self._item_to_change(write.item).set_text(merged)
+        position = self.document.commit(text, self.next_counter)
+        self.next_counter = position.counter + 1
+        self._apply(_log_entry(position, edit))
+
+    def change_peer(self, peer: int) -> None:
+        """Makes the next edits as another peer."""
+        self.document.change_peer(peer)
+        self.next_counter = 0
+
+    def delta(self, since: Clock, until: Clock | None = None) -> bytes:
+        """The edits between two clocks, with a checksum that only fits this snapshot."""
+        body = self.document.export(since, self.document.clock() if until is None else until)
+        return self.checksum(body) + body
+
+    def checksum(self, body: bytes) -> bytes:
+        """The first bytes of a delta. They reveal damage; they do not prove who wrote it."""
+        return blake2b(body, digest_size=_CHECKSUM_BYTES, key=self.base.id).digest()
+
+    def merge(self, deltas: Iterable[bytes]) -> int:
+        """Applies deltas, and returns how many deltas and edits in them were refused."""
+        parts = [(delta[:_CHECKSUM_BYTES], delta[_CHECKSUM_BYTES:]) for delta in deltas]
+        intact = [body for checksum, body in parts if checksum == self.checksum(body)]
+        batches, refused = self.document.merge(intact)
+        for edits, _ in batches:
+            for position, text in edits:
+                try:
+                    parse = _parse_entry_cached if len(text) <= _SHORT_EDIT else _parse_entry
+                    entry = parse(position, text)
+                except (ValueError, TypeError):
+                    refused += 1
+                else:
+                    self._apply(entry)
+        for name in {name for batch in batches for name in batch.texts}:
+            self._item_to_change(name).set_text(self.document.text(name))
+        return refused + len(parts) - len(intact)
+
+    def _apply(self, entry: _LogEntry) -> None:
+        position, edit_id, writer, number, writes = entry
+        self.positions[edit_id] = position
+        latest = number, self.base.generation
+        if latest >= self.writers.get(writer, latest):
+            self.writers[writer] = latest
+        for applied in writes:
+            item, field, action, _, _ = applied.write
+            if action == "splice" and writes[0].write.field == "exists":
+                self._note_first_text(position, applied.write)
+            self._unapplied.setdefault(item, []).append(applied)
+            self.log.append(applied)
+            if item not in self.base.lines:
+                self._created[item] = min(position, self._created.get(item, position))
+            if field.startswith("reads."):
+                self.readers.add(item)
+
+    def _note_first_text(self, position: EditPosition, write: FieldWrite) -> None:
+        """Notes the description of an added item, if its writer knew no earlier item of that id."""
+        history = self.item(write.item).history
+        earlier = [one.position for one in history if one.position < position]
+        match write.value:
+            case [[0, 0, str(text)]] if text and write.item not in self.base.lines:
+                if not any(self.document.has_seen(position, one) for one in earlier):
+                    self.document.note_first_text(write.item, text, position)
+
+    def compare(self, one: str, other: str) -> CausalRelation:
+        """What one edit is to another, by their ids."""
+        (writer, number), (other_writer, other_number) = one.split("#"), other.split("#")
+        first, second = self.positions.get(one), self.positions.get(other)
+        if one == other:
+            return CausalRelation.SAME
+        if writer == other_writer:
+            before = int(number) < int(other_number)
+        elif first and second:
+            earlier, later = sorted((first, second))
+            if not self.document.has_seen(later, earlier):
+                return CausalRelation.CONCURRENT
+            before = first < second
+        elif not (self.has_edit(one) and self.has_edit(other)):
+            return CausalRelation.UNKNOWN
+        elif first or second:
+            before = first is None
+        else:
+            return compare_trimmed(self.base.order, one, other)
+        return CausalRelation.BEFORE if before else CausalRelation.AFTER
+
+    def clock_at(self, at_ms: int) -> Clock:
+        """The clock of the edits up to a time, and of all that their writers had seen."""
+        last = {one.position.peer: one.position for one in self.log if one.at_ms <= at_ms}
+        clock: Clock = {}
+        for position in last.values():
+            for peer, end in self.document.clock(position).items():
+                clock[peer] = max(end, clock.get(peer, 0))
+        return clock
+
+    def snapshot(self, conflicts: list[PlanConflict], now_ms: int) -> PlanSnapshot:
+        """The start of the next generation, without removed items and most of the history."""
+        lines = {}
+        for name in self.names():
+            if name not in self._changed:
+                lines[name] = self.base.lines[name]
+            elif self._items[name].content_hash():
+                lines[name] = self._items[name].line()
+        writers = sorted(self.writers.items(), key=lambda one: (-one[1][1], one[0]))
+        kept = max(WRITERS_KEPT, sum(at == self.base.generation for _, (_, at) in writers))
+        return PlanSnapshot(
+            generation=self.base.generation + 1,
+            at_ms=min(now_ms, max([self.base.at_ms, *(one.at_ms for one in self.log)])),
+            digest=self.digest(),
+            writers=dict(writers[:kept]),
+            forgotten=max([self.base.forgotten, *(at for _, (_, at) in writers[kept:])]),
+            readers=sorted(self.readers & lines.keys()),
+            conflicts=conflicts,
+            lines=lines,
+            order=extended_order(self.base.order, self.document, self.positions),
+            texts=self.document.export_texts(lines),
+        )

@@ -1,0 +1,216 @@
+"""The state of one item or shared value: the result of its writes, in any causal order.
+
+Fields are last-writer-wins registers, labels an observed-remove set, counters sums (Shapiro et al.,
+"A comprehensive study of Convergent and Commutative Replicated Data Types", 2011).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect, insort
+from copy import deepcopy
+from fractions import Fraction
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape
+from coordq.coordination.plans.crdt.edits import (
+    FieldWrite,
+    check_origin,
+    check_write,
+    hash_of,
+    is_json,
+    to_json,
+)
+from coordq.coordination.plans.crdt.loro_document import EditPosition
+from coordq.coordination.plans.model import PlanChange
+
+HISTORY_KEPT: Final = 20
+"""The latest changes of an item that survive a trim, beside the last write of each field."""
+_OLD_VALUE_MAX: Final = 1024
+"""Characters of JSON; a larger value that is no longer current does not survive a trim."""
+_POSITION: Final = attrgetter("position")
+IN_SNAPSHOT: Final = EditPosition(-1, 0, 0)
+
+
+class AppliedWrite(NamedTuple):
+    """A write with its origin."""
+
+    position: EditPosition
+    write: FieldWrite
+    edit: str
+    by: str
+    at_ms: int
+
+    def change(self) -> PlanChange:
+        """The write as users see it."""
+        item, field, action, value, _ = self.write
+        return PlanChange(item, field, action, deepcopy(value), self.by, self.at_ms, self.edit)
+
+
+class ItemState:
+    """The values and the history of one item or shared value."""
+
+    __slots__ = (
+        "_added",
+        "_hash",
+        "_removed",
+        "counters",
+        "history",
+        "labels",
+        "name",
+        "registers",
+        "text",
+    )
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.registers: dict[str, AppliedWrite] = {}
+        self.labels: dict[str, set[str]] = {}
+        """For each label, the edits that have added it and that no removal has observed."""
+        self.counters: dict[str, Fraction] = {}
+        """Fractions, because a sum of floats depends on its order."""
+        self.text = ""
+        self.history: list[AppliedWrite] = []
+        self._removed = IN_SNAPSHOT
+        self._added: EditPosition | None = None
+        self._hash: int | None = None
+
+    @property
+    def exists(self) -> bool:
+        """Whether the item is in the plan. A shared value always is."""
+        return "/" in self.name or self.current("exists") is not None
+
+    def current(self, field: str) -> AppliedWrite | None:
+        """The write that gave a field its value; None if it has none."""
+        found = self.registers.get(field)
+        return found if found and found.write.action == "set" else None
+
+    def keys(self, prefix: str) -> list[str]:
+        """The fields with a value that start with `prefix`, without it, sorted."""
+        found = (one for one in self.registers if one.startswith(prefix) and self.current(one))
+        return sorted(field.removeprefix(prefix) for field in found)
+
+    def value(self, field: str, default: Any = None) -> Any:
+        """A copy of the value of a field of any kind."""
+        if field == "description":
+            return self.text
+        if field == "labels":
+            return sorted(self.labels)
+        if field.startswith("counters."):
+            total = self.counters.get(field, 0)
+            return int(total) if total.denominator == 1 else float(total)
+        found = self.current(field)
+        return deepcopy(found.write.value if found else default)
+
+    def last_writer(self, field: str = "") -> str:
+        """The name of who changed a field last, or any field; "" if that is not known."""
+        for one in reversed(self.history):
+            if one.write.action != "conflict" and field in {"", one.write.field}:
+                return str(one.by)
+        return ""
+
+    def has(self, write: FieldWrite) -> bool:
+        """Whether a write would set a field to what it holds already."""
+        found = self.current(write.field)
+        if write.action == "set" and found:
+            held = found.write.value
+            return held == write.value and to_json(held) == to_json(write.value)
+        return write.action == "unset" and not found
+
+    def content_hash(self) -> int:
+        """A hash of 128 bits of all values, without declared reads; 0 if there are none."""
+        if self._hash is None:
+            fields = {
+                field: one.write.value
+                for field, one in self.registers.items()
+                if one.write.action == "set" and not field.startswith("reads.")
+            }
+            counters = {field: str(total) for field, total in self.counters.items()}
+            content = [fields, sorted(self.labels), counters, self.text]
+            filled = self.exists and any(content)
+            self._hash = int(hash_of(self.name, content, size=16), 16) if filled else 0
+        return self._hash
+
+    def copy_values(self) -> ItemState:
+        """A state with the same values, and without history."""
+        copy = ItemState(self.name)
+        copy.registers, copy.labels = self.registers.copy(), self.labels.copy()
+        copy.counters, copy.text, copy._hash = self.counters.copy(), self.text, self._hash
+        return copy
+
+    def set_text(self, text: str) -> None:
+        """Takes the description as loro has merged it."""
+        self.text, self._hash = text, None
+
+    def apply(self, applied: AppliedWrite) -> None:
+        """Applies a write whose predecessors have been applied."""
+        self._hash = None
+        insort(self.history, applied, key=_POSITION)
+        if self._removed is IN_SNAPSHOT and applied.write.field != "exists":
+            self._merge(applied)  # the usual case
+        elif applied.position >= self._removed:
+            self._apply_with_removals(applied)
+
+    def _apply_with_removals(self, applied: AppliedWrite) -> None:
+        """For a write that adds or removes the item, and for any write after a removal."""
+        if applied.write.removes_item:
+            self._removed = applied.position
+        elif applied.write.field != "exists" or self._removed == IN_SNAPSHOT:
+            if self._removed == IN_SNAPSHOT or (self._added and self._added <= applied.position):
+                self._merge(applied)
+            return
+        # After a removal, only the writes from the next addition on count.
+        self.registers, self.labels, self.counters, self._added = {}, {}, {}, None
+        for later in self.history[bisect(self.history, self._removed, key=_POSITION) :]:
+            if not self._added and later.write[1:3] == ("exists", "set"):
+                self._added = later.position
+            if self._added:
+                self._merge(later)
+
+    def _merge(self, applied: AppliedWrite) -> None:
+        _, field, action, value, observed = applied.write
+        if action in {"set", "unset"}:
+            if applied.position >= self.registers.get(field, applied).position:
+                self.registers[field] = applied
+        elif action == "increment":
+            if total := self.counters.pop(field, 0) + Fraction(str(value)):
+                self.counters[field] = total
+        elif action in {"add", "discard"}:
+            adds = self.labels.pop(value, set()).difference(observed)
+            if action == "add":
+                adds.add(applied.edit)
+            if adds:
+                self.labels[value] = adds
+
+    def line(self) -> bytes:
+        """The state as one line of a snapshot."""
+        first_kept = len(self.history) - HISTORY_KEPT
+        history = [
+            [*one.write[1:4], one.edit, one.by, one.at_ms, int(current)]
+            for index, one in enumerate(self.history)
+            if (current := self.current(one.write.field) is one)
+            or (index >= first_kept and len(to_json(one.write.value)) <= _OLD_VALUE_MAX)
+        ]
+        labels = {label: sorted(adds) for label, adds in self.labels.items()}
+        counters = {field: total.as_integer_ratio() for field, total in self.counters.items()}
+        return to_json([history, labels, counters, self.text]).encode()
+
+    @classmethod
+    def read(cls, name: str, line: bytes) -> ItemState:
+        """Parses `line`. Raises ValueError, TypeError or ArithmeticError."""
+        state = cls(name)
+        history, labels, counters, text = read_json(line)
+        for field, action, value, edit, by, at_ms, current in history:
+            writer, number = str.split(edit, "#")
+            check_origin(writer, int(number), by, at_ms)
+            write = check_write(FieldWrite(name, field, action, value))
+            state.history.append(AppliedWrite(IN_SNAPSHOT, write, edit, by, at_ms))
+            if current:
+                state.registers[field] = state.history[-1]
+        if not isinstance(text, str) or not is_json([text, labels, list(counters)]):
+            raise ValueError("its text is not valid")
+        state.text = text
+        state.labels = {key: set(adds) for key, adds in check_shape(labels, {str: [str]}).items()}
+        state.counters = {key: Fraction(top, bottom) for key, (top, bottom) in dict.items(counters)}
+        return state

@@ -1,0 +1,358 @@
+"""The only file that imports loro: a log of edits in causal order, and texts that merge.
+
+loro raises bare `BaseException`, also for a panic, and after a panic the document cannot be used.
+So errors become UnrecognizedData here, and a document that a delta has broken is built again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+from pydantic_core import from_json
+
+from coordq.coordination.plans.crdt import delta_cache
+from coordq.coordination.plans.crdt.delta_cache import Span
+from coordq.errors import InvalidSetting, UnrecognizedData
+
+WAITING_MAX: Final = 10_000
+"""Batches of deltas that may wait for a predecessor."""
+_HEADER: Final = b"loro" + bytes(12)
+"""Every export starts with it, so it does not travel."""
+_UPDATES_MODE: Final = b"\x00\x04"
+_LOG: Final = "e"
+_LOG_ID: Final = "cid:root-e:Map"
+_TEXT_ID: Final = "cid:root-t:"
+
+Clock = dict[int, int]
+"""A vector clock: how many operations of each peer are included."""
+
+
+class EditPosition(NamedTuple):
+    """The place of an edit. Positions sort alike everywhere, causes before their effects."""
+
+    lamport: int
+    peer: int
+    counter: int
+
+
+class ImportResult(NamedTuple):
+    """What deltas have added: edits in causal order, and the items whose text has changed."""
+
+    edits: list[tuple[EditPosition, Any]]
+    texts: set[str]
+
+
+def _import_loro() -> Any:
+    try:
+        import loro
+    except ImportError as error:
+        raise InvalidSetting("Plans need the package loro: pip install 'coordq[plans]'.") from error
+    return loro
+
+
+@contextmanager
+def _converted_errors() -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        from_loro = type(error) is BaseException or type(error).__name__ == "PanicException"
+        if not from_loro and not isinstance(error, Exception):
+            raise
+        raise UnrecognizedData(f"The data of a plan is damaged: {str(error)[:200]!r}.") from None
+
+
+def is_peer_blocked(error: UnrecognizedData) -> bool:
+    """Whether loro has refused an edit because a waiting delta refers to this peer's next ones.
+
+    Only a forged delta does. loro does not tell which one, nor before the edit.
+    """
+    return "Concurrent ops with the same peer id" in str(error)
+
+
+class LoroDocument:
+    """A loro document that starts from the result of `export_texts`. It is not thread-safe.
+
+    peer: above 0, and used by no other document. Every method may raise UnrecognizedData.
+    """
+
+    def __init__(self, peer: int, texts: bytes = b"") -> None:
+        self._loro = _import_loro()
+        self.peer = peer
+        self.own_peers = {peer}
+        """Also the earlier ones, see `change_peer`."""
+        self._texts = texts
+        self._applied: list[bytes] = []
+        self._unsaved: tuple[int, int] | None = None
+        """The counters of own edits that `_applied` lacks; only a merge needs them there."""
+        self._waiting: dict[tuple[bytes, ...], Clock] = {}
+        self._first_texts: dict[str, dict[str, set[tuple[int, int]]]] = {}
+        """By item and text, the peer and the counter at which each copy of it starts."""
+        self._last_vector: tuple[EditPosition, Any] | None = None
+        """`has_seen` is asked about one edit many times in a row."""
+        self._rebuild()
+        self._start, self._start_vector = self.clock(), self._doc.oplog_vv
+
+    @_converted_errors()
+    def _rebuild(self) -> None:
+        self._doc = self._loro.LoroDoc()
+        if self._texts:
+            self._doc.import_(self._texts)
+        self._import_each(self._applied)
+        self._attached_doc().peer_id = self.peer
+        self._had_gap = False
+
+    def _import_each(self, blobs: Sequence[bytes]) -> tuple[list[Span], Clock]:
+        """Imports blobs. It avoids loro's `import_batch`, which decodes each blob twice.
+
+        Returns the spans that were added (none for more than SPANS_MAX blobs), and for each peer
+        the end of its changes that lack earlier ones.
+        """
+        spans: list[Span] = []
+        ends: Clock = {}
+        self._doc.detach()  # so the values are computed only when they are needed
+        for blob in blobs:
+            status = self._doc.import_(blob)
+            if len(blobs) <= delta_cache.SPANS_MAX:
+                for peer, (start, end) in status.success.inner().items():
+                    spans.append((blob, peer, start, end))
+            if (pending := status.pending) is not None:
+                for peer, (_, end) in pending.inner().items():
+                    ends[peer] = max(end, ends.get(peer, 0))
+        return spans, ends
+
+    def _attached_doc(self) -> Any:
+        """The document with its values up to date. Edits are read from its log, without them."""
+        if self._doc.is_detached():
+            self._doc.attach()
+        return self._doc
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a delta waits for a predecessor."""
+        return bool(self._waiting)
+
+    def has_seen(self, position: EditPosition, other: EditPosition) -> bool:
+        """Whether an edit was made with knowledge of another one."""
+        if other.lamport >= position.lamport:
+            return False
+        if self._last_vector is None or self._last_vector[0] != position:
+            self._last_vector = position, self._version_vector(position)
+        last = self._last_vector[1].get_last(other.peer)
+        return last is not None and last >= other.counter
+
+    @_converted_errors()
+    def _version_vector(self, position: EditPosition) -> Any:
+        last = self._loro.ID(position.peer, position.counter)
+        if (vector := self._doc.frontiers_to_vv(self._loro.Frontiers.from_id(last))) is None:
+            raise ValueError("an edit is missing")
+        return vector
+
+    @_converted_errors()
+    def clock(self, position: EditPosition | None = None) -> Clock:
+        """The vector clock of an edit, or of the whole document."""
+        vector = self._doc.oplog_vv if position is None else self._version_vector(position)
+        return {peer: end for peer, (_, end) in vector.to_spans().inner().items()}
+
+    @_converted_errors()
+    def splice(self, item: str, splices: Iterable[Sequence[Any]]) -> str:
+        """Edits the text of an item as part of the next commit, and returns the new text."""
+        text = self._attached_doc().get_text(f"t:{item}")
+        shown = self._shown(item)  # It stays valid, because the last splice comes first.
+        for start, deleted, inserted in splices:
+            end = sum(map(len, shown))
+            first, at = end if start is None else start, 0
+            for part in reversed(shown):
+                end -= len(part)
+                if cut := part[max(0, first - end) : max(0, first + deleted - end)]:
+                    text.splice(cut.start, len(cut), "")
+                if end <= first <= end + len(part):
+                    at = part.start + first - end
+            text.splice(at, 0, inserted)
+        return self.text(item)
+
+    def note_first_text(self, item: str, text: str, position: EditPosition) -> None:
+        """Notes that an edit has created an item with this text. Equal ones are shown once."""
+        copies = self._first_texts.setdefault(item, {}).setdefault(text, set())
+        copies.add((position.peer, position.counter - len(text)))
+
+    @_converted_errors()
+    def text(self, item: str) -> str:
+        """The text of an item."""
+        whole = self._attached_doc().get_text(f"t:{item}").to_string()
+        return "".join(whole[part.start : part.stop] for part in self._shown(item))
+
+    def _shown(self, item: str) -> list[range]:
+        """The parts of loro's text to show. Of equal first texts: the edited ones, or else one."""
+        text = self._attached_doc().get_text(f"t:{item}")
+        hidden: list[int] = []
+        for first, copies in self._first_texts.get(item, {}).items():
+            if len(copies) > 1:
+                starts = list(self._unedited(text, first, copies))
+                for start in starts[1:] if len(starts) == len(copies) else starts:
+                    hidden += start, start + len(first)
+        bounds = [0, *sorted(hidden), text.len_unicode]
+        return list(map(range, bounds[::2], bounds[1::2]))
+
+    def _unedited(self, text: Any, first: str, copies: set[tuple[int, int]]) -> Iterator[int]:
+        whole, start, last = text.to_string(), 0, len(first) - 1
+        while (start := whole.find(first, start)) >= 0:
+            ends = [
+                (text.get_cursor(start + at, self._loro.Side.Middle).id, at) for at in (0, last)
+            ]
+            origins = {(end.peer, end.counter - at) for end, at in ends}
+            if len(origins) == 1 and origins <= copies:
+                yield start
+                start += last
+            start += 1
+
+    @_converted_errors()
+    def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
+        """By peer and counter, the operations of other peers that an operation follows directly."""
+        log = from_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
+        found = {}
+        for change in log["changes"]:
+            ids = (one.split("@") for one in (change["id"], *change["deps"]))
+            own, *others = ((int(log["peers"][int(index)]), int(counter)) for counter, index in ids)
+            found[own] = [one for one in others if one[0] != own[0]]
+        return found
+
+    @_converted_errors()
+    def commit(self, edit: str, start: int) -> EditPosition:
+        """Appends an edit to the log. start: the first counter after this peer's last edit."""
+        self._attached_doc().get_map(_LOG).insert(_LOG, edit)
+        self._doc.commit()
+        counter = self._doc.oplog_vv.get_last(self.peer)
+        change = self._doc.get_change(self._loro.ID(self.peer, counter))
+        self._unsaved = self._unsaved[0] if self._unsaved else start, counter + 1
+        return EditPosition(change.lamport + counter - change.id.counter, self.peer, counter)
+
+    @_converted_errors()
+    def export(self, since: Clock, until: Clock) -> bytes:
+        """A delta with the operations that `until` includes and `since` does not."""
+        spans = [
+            self._loro.IdSpan(peer, self._loro.CounterSpan(start, end))
+            for peer, end in until.items()
+            if (start := since.get(peer, self._start.get(peer, 0))) < end
+        ]
+        return bytes(self._doc.export(self._loro.ExportMode.UpdatesInRange(spans))[len(_HEADER) :])
+
+    @_converted_errors()
+    def export_texts(self, items: Mapping[str, Any]) -> bytes:
+        """A new document with the texts of these items, without their history."""
+        fresh = self._loro.LoroDoc()
+        fresh.peer_id = 0
+        for name, text in sorted(self._attached_doc().get_deep_value().items()):
+            if text and isinstance(text, str) and name.startswith("t:") and name[2:] in items:
+                fresh.get_text(name).insert(0, self.text(name[2:]))
+        fresh.commit()
+        return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
+
+    @_converted_errors()
+    def change_peer(self, peer: int) -> None:
+        """Makes the next edits as another peer, whose counters start at 0."""
+        self._save_own_edits()
+        self._attached_doc().peer_id = self.peer = peer
+        self.own_peers.add(peer)
+
+    def _save_own_edits(self) -> None:
+        if self._unsaved:
+            (start, end), self._unsaved = self._unsaved, None
+            self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
+
+    def merge(self, deltas: Sequence[bytes]) -> tuple[list[ImportResult], int]:
+        """Imports deltas. Returns what they have added, and how many of them were refused."""
+        self._save_own_edits()
+        blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
+        refused = len(deltas) - len(blobs)
+        try:
+            return [self._import(blobs)] if blobs else [], refused
+        except UnrecognizedData:
+            suspects = [*blobs, *(blob for batch in self._waiting for blob in batch)]
+        self._waiting.clear()
+        self._rebuild()
+        imported: list[ImportResult] = []
+        # Only complete deltas go in, so that a bad one that waits cannot fail its predecessor.
+        while ready := [blob for blob in suspects if self._is_ready(blob)] or suspects:
+            taken = set(ready)
+            suspects = [blob for blob in suspects if blob not in taken]
+            for blob in ready:
+                try:
+                    imported.append(self._import((blob,)))
+                except UnrecognizedData:
+                    refused += 1
+                    self._rebuild()
+                    suspects += [blob for batch in self._waiting for blob in batch]
+                    self._waiting.clear()
+        return imported, refused
+
+    def _is_ready(self, blob: bytes) -> bool:
+        try:
+            with _converted_errors():
+                meta = self._loro.LoroDoc.decode_import_blob_meta(blob, check_checksum=True)
+                return self._doc.frontiers_to_vv(meta.start_frontiers) is not None
+        except UnrecognizedData:
+            return True
+
+    @_converted_errors()
+    def _import(self, blobs: tuple[bytes, ...]) -> ImportResult:
+        before = self._doc.oplog_vv
+        spans, pending = self._import_each(blobs)
+        after = self._doc.oplog_vv
+        if after.get_last(self.peer) != before.get_last(self.peer):
+            raise ValueError("a delta claims to come from this replica")
+        self._had_gap |= bool(pending)
+        imported = self._added_since(before, () if self._had_gap else spans)
+        if pending and len(self._waiting) < WAITING_MAX:
+            self._waiting[blobs] = pending
+        has_added = not before.includes_vv(after)
+        if has_added and self._had_gap:  # what was applied is not what these blobs have
+            self._applied.append(self._doc.export(self._loro.ExportMode.Updates(before)))
+        elif has_added:
+            self._applied += blobs
+        if self._waiting:
+            clock = self.clock()
+            self._waiting = {
+                batch: ends for batch, ends in self._waiting.items() if not includes(clock, ends)
+            }
+        return imported
+
+    def _added_since(self, before: Any, spans: Sequence[Span]) -> ImportResult:
+        """The edits and texts since `before`. spans: what each delta added; () skips the cache."""
+        cached, ends, misses = delta_cache.lookup(spans)
+        if spans and not misses:
+            return ImportResult(sorted(cached), set())
+        start = self._loro.VersionVector()
+        start.merge(before)
+        for peer, end in ends.items():
+            start.set_end(self._loro.ID(peer, end))
+        edits, texts = self._read(
+            from_json(self._doc.export_json_updates(start, self._doc.oplog_vv))
+        )
+        if misses and not texts:  # each replica must read its texts itself
+            delta_cache.store(misses, edits)
+        return ImportResult(sorted(edits + cached) if cached else edits, texts)
+
+    def _read(self, log: dict[str, Any]) -> ImportResult:
+        edits, items = [], set()
+        for change in log["changes"]:
+            first, index = change["id"].split("@")
+            peer, offset = int(log["peers"][int(index)]), change["lamport"] - int(first)
+            for operation in change["ops"]:
+                container, counter = operation["container"], operation["counter"]
+                if container == _LOG_ID:
+                    position = EditPosition(offset + counter, peer, counter)
+                    edits.append((position, operation["content"]["value"]))
+                elif container.startswith(_TEXT_ID) and container.endswith(":Text"):
+                    items.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
+                else:
+                    raise ValueError("a delta changes something that is no part of a plan")
+        for item in items:  # a forged text fails here, and is refused
+            self._attached_doc().get_text(f"t:{item}").to_string()
+        return ImportResult(sorted(edits), items)
+
+
+def includes(clock: Clock, other: Clock) -> bool:
+    """Whether `clock` includes everything that `other` does."""
+    return all(clock.get(peer, 0) >= end for peer, end in other.items())

@@ -1,0 +1,101 @@
+"""What a replica does when it comes back across a trim: it repeats edits, and reports changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
+from coordq.coordination.plans.crdt.generation import PlanGeneration
+from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
+
+
+@dataclass(slots=True)
+class OwnEdit:
+    """An edit of this replica, with what is needed to send it and to repeat it."""
+
+    edit: PlanEdit
+    found: list[str | None]
+    """For each write, the `precondition` at the time."""
+    serial: int
+    """It grows with each commit, also of a repeated edit; acknowledgements name it."""
+    peer: int
+    counters: tuple[int, int]
+    size: int
+    sent_in: int | None = None
+    """The generation in which it has left the replica, with or without an answer."""
+
+
+def precondition(state: ItemState, write: FieldWrite) -> str | None:
+    """What must be unchanged for a write to be repeated. Writes that commute need nothing."""
+    if not state.exists or write.field.startswith("reads."):
+        return None
+    if write.removes_item:
+        return f"{state.content_hash():x}"
+    if write.action == "splice":
+        appends = all(start is None for start, _, _ in write.value)
+        return hash_of(state.text) if state.text and not appends else None
+    current = state.current(write.field)
+    return current.edit if current else None
+
+
+def is_forgotten(generation: PlanGeneration, own: OwnEdit) -> bool:
+    """Whether the edit may have arrived so long ago that the snapshot does not list its writer."""
+    listed = own.edit.writer in generation.base.writers
+    return not listed and own.sent_in is not None and own.sent_in <= generation.base.forgotten
+
+
+def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
+    """The edit for a new generation: each write as it was, or a conflict in its place."""
+    writes = []
+    uncertain = is_forgotten(generation, own)
+    added = not uncertain and any(write[1:3] == ("exists", "set") for write in own.edit.writes)
+    for write, found in zip(own.edit.writes, own.found, strict=True):
+        state = generation.item(write.item)
+        unchanged = (state.exists or added) and precondition(state, write) == found
+        if added and write.action == "splice" and (unchanged or write.value[0][2] == state.text):
+            # A new item's description replaces what a removed one had, which a trim may drop.
+            if write.value[0][2] != state.text:
+                writes.append(write._replace(value=[[0, len(state.text), write.value[0][2]]]))
+        elif write.action == "conflict" or state.has(write) or (unchanged and not uncertain):
+            writes.append(write)
+        elif not write.field.startswith("reads."):
+            whole_item = write.removes_item or not state.exists
+            sides = {
+                "kept": shortened(state.value(write.field)) if state.exists else None,
+                "lost": shortened(write.value),
+                "kept_by": state.last_writer("" if whole_item else write.field),
+            }
+            writes.append(FieldWrite(write.item, write.field, "conflict", sides))
+    return own.edit._replace(writes=writes)
+
+
+def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedWrite]:
+    """The writes in the snapshot of `new` that `old` has not seen.
+
+    Where the snapshot has dropped them, writes without an origin stand for the removed items and
+    fields, and for the labels that differ.
+    """
+    base = new.base
+    if all(old.has_edit(f"{writer}#{number}") for writer, (number, _) in base.writers.items()):
+        return
+    changed = [name for name, line in base.lines.items() if line != old.base.lines.get(name)]
+    for name in (*changed, *(name for name in old.names() if name not in base.lines)):
+        before, after = old.item(name), new.item(name)
+        known = {one.edit for one in before.history}
+        unseen = [one for one in after.history if not (one.edit in known or old.has_edit(one.edit))]
+        yield from (one for one in unseen if one.position == IN_SNAPSHOT)
+        reported = {to_json(one.write[:4]) for one in unseen}
+        for write in _differences(before, after):
+            if to_json(write[:4]) not in reported:
+                yield AppliedWrite(IN_SNAPSHOT, write, "", "", base.at_ms)
+
+
+def _differences(before: ItemState, after: ItemState) -> Iterator[FieldWrite]:
+    name = before.name
+    if not after.exists:
+        yield from [FieldWrite(name, "exists", "unset")] if before.exists else []
+        return
+    yield from (FieldWrite(name, one, "unset") for one in before.keys("") if not after.current(one))
+    for label in sorted(before.labels.keys() ^ after.labels.keys()):
+        yield FieldWrite(name, "labels", "add" if label in after.labels else "discard", label)

@@ -1,0 +1,419 @@
+"""One copy of a plan. It does no I/O: deltas, snapshots, time and its id come in as values."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from itertools import count
+from typing import Final, NamedTuple
+
+from coordq.base.names import check_name
+from coordq.coordination.plans.crdt.conflicts import LostWrites, stale_reads
+from coordq.coordination.plans.crdt.edits import (
+    EDIT_BYTES_MAX,
+    FieldWrite,
+    PlanEdit,
+    check_write,
+    hash_of,
+    read_edit,
+)
+from coordq.coordination.plans.crdt.generation import PlanGeneration
+from coordq.coordination.plans.crdt.item_state import AppliedWrite
+from coordq.coordination.plans.crdt.loro_document import Clock, includes, is_peer_blocked
+from coordq.coordination.plans.crdt.rebase import (
+    OwnEdit,
+    is_forgotten,
+    missed_writes,
+    precondition,
+    repeated,
+)
+from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
+from coordq.coordination.plans.model import PlanChange, PlanConflict
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.similar_titles import SimilarTitles
+from coordq.errors import InvalidInput, NotFound, PayloadTooLarge, Refused, UnrecognizedData
+
+BATCH_BYTES: Final = 128 * 1024
+"""The JSON of the edits in one delta, unless a single edit is larger."""
+UNSENT_MAX: Final = 100_000
+RECENT_MAX: Final = 10_000
+"""The most that are kept of each: acknowledged own edits, changes and conflicts not taken yet."""
+RECENT_BYTES: Final = 8 * 1024 * 1024
+"""The most JSON of acknowledged own edits that is kept across a trim."""
+TITLES_PAGE: Final = 100
+"""Titles that one search for new conflicts indexes, so that it holds the lock briefly."""
+
+
+class OutgoingDelta(NamedTuple):
+    """A delta to send. Once it is stored, pass `upto` to `Replica.acknowledge`."""
+
+    data: bytes
+    upto: int
+    edits: int
+
+
+def _copied(conflict: PlanConflict) -> PlanConflict:
+    is_mutable = isinstance(conflict.kept, list | dict) or isinstance(conflict.lost, list | dict)
+    return deepcopy(conflict) if is_mutable else conflict
+
+
+class Replica:
+    """A copy of a plan; `plan` reads and edits it. All methods are thread-safe.
+
+    me: the name under which edits appear. peer: a random number of 63 bits that no other replica
+    has, not even after a restart or a fork. window_ms: concurrent writes further apart are not
+    reported; None reports all; it must be the same on all replicas. on_edit: called after each
+    local edit, with `lock` held. Raises UnrecognizedData for a damaged snapshot.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: str,
+        peer: int,
+        now_ms: Callable[[], int],
+        snapshot: bytes | None = None,
+        window_ms: int | None = None,
+        on_edit: Callable[[], object] | None = None,
+    ) -> None:
+        self.me = check_name("agent", me)
+        self.writer = f"{peer:x}"
+        self.lock = threading.RLock()
+        self.on_edit = on_edit
+        self.read_only = ""
+        """Why edits are refused; "" if they are not."""
+        self._now_ms = now_ms
+        self._window_ms = window_ms
+        self.last_number = 0
+        """The number of the last own edit. An edit keeps its number across trims."""
+        self._serials = count(1)
+        self._unsent: deque[OwnEdit] = deque()
+        self._acknowledged: deque[OwnEdit] = deque(maxlen=RECENT_MAX)
+        self._resend: OutgoingDelta | None = None
+        self._previous: dict[bytes, bytes] = {}
+        """The edits of the last generation by its snapshot's id: a failover may undo the trim."""
+        self._changes: deque[AppliedWrite] = deque(maxlen=RECENT_MAX)
+        self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
+        self._reported: dict[str, None] = {}
+        self._titles: SimilarTitles | None = None
+        self._titles_due: set[str] = set()
+        self._use(self._new_generation(read_snapshot(snapshot)))
+
+    def _new_generation(self, base: PlanSnapshot) -> PlanGeneration:
+        return PlanGeneration(base, self._new_peer())
+
+    def _new_peer(self) -> int:
+        return int(hash_of(self.writer, next(self._serials)), 16) // 2 + 1
+
+    def _use(self, generation: PlanGeneration) -> None:
+        self.generation = generation
+        self._lost = LostWrites(generation, self._window_ms)
+        self._titles_checked = self._taken = 0
+        self._stale: tuple[int, list[PlanConflict]] = -1, []
+        self._stale_items: set[str] = set()
+
+    @property
+    def plan(self) -> PlanView:
+        """The items and shared values."""
+        return PlanView(self)
+
+    @property
+    def unsent(self) -> int:
+        """How many edits wait for an acknowledgement; at least 1 if there is anything to send."""
+        with self.lock:
+            return len(self._unsent) or int(self._resend is not None)
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether Redis has this replica's edits up to a number, and none must be sent again."""
+        with self.lock:
+            return not (self._resend or (self._unsent and self._unsent[0].edit.number <= number))
+
+    @property
+    def only_follows_tasks(self) -> bool:
+        """Whether all that is unsent copies the states of tasks, which any replica can do again."""
+        with self.lock:
+            copies = [own.edit.by.startswith("task:") for own in self._unsent]
+            return bool(copies) and all(copies) and self._resend is None
+
+    @property
+    def edits(self) -> int:
+        """How many edits there are since the snapshot. Memory grows with them until a trim."""
+        return len(self.generation.positions)
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a delta has arrived whose predecessor has not."""
+        with self.lock:
+            return self.generation.document.waiting
+
+    @property
+    def is_indexing(self) -> bool:
+        """Whether `take_conflicts` needs more calls to compare all titles."""
+        return bool(self._titles_due)
+
+    def digest(self) -> str:
+        """A hash of all values. A trim does not change it."""
+        with self.lock:
+            return f"{self.generation.digest():032x}"
+
+    def version(self) -> dict[str, int]:
+        """The vector clock: the number of the last edit of each writer."""
+        with self.lock:
+            return {writer: number for writer, (number, _) in self.generation.writers.items()}
+
+    @contextmanager
+    def acting_as(self, name: str) -> Iterator[None]:
+        """Makes this thread's edits appear under another name. It holds `lock`: do not wait in it.
+
+        Writes of two names that start with `task:` are never reported as a conflict.
+        """
+        with self.lock:
+            own, self.me = self.me, check_name("agent", name[:100])
+            try:
+                yield
+            finally:
+                self.me = own
+
+    def edit(self, writes: Sequence[FieldWrite]) -> None:
+        """Makes all writes as one edit, or none. Writes that change nothing are left out."""
+        with self.lock:
+            if self.read_only:
+                raise InvalidInput(
+                    f"This plan cannot be edited: {self.read_only}.", code="invalid-plan-edit"
+                )
+            states = self.generation.item
+            checked = ((states(write.item), write) for write in map(check_write, writes))
+            writes = [write for state, write in checked if not (state.exists and state.has(write))]
+            if not writes:
+                return
+            number = self.last_number + 1
+            text = PlanEdit(self.writer, number, self.me, self._now_ms(), writes).text()
+            if (size := len(text.encode())) > EDIT_BYTES_MAX:
+                raise PayloadTooLarge(
+                    f"An edit of {writes[0].item!r} has {size:,} bytes; the limit is "
+                    f"{EDIT_BYTES_MAX:,}. Store the data elsewhere, and put its address here."
+                )
+            if len(self._unsent) >= UNSENT_MAX:
+                raise Refused(f"{UNSENT_MAX:,} edits of this plan are not sent yet. Call sync().")
+            edit = read_edit(text)  # The caller keeps no reference, and sees what others will.
+            self.last_number = number
+            self._commit(edit, text)
+            self._changes.extend(self.generation.log[-len(writes) :])
+            if self.on_edit is not None:
+                self.on_edit()
+
+    def _commit(self, edit: PlanEdit, text: str) -> None:
+        generation = self.generation
+        found = [precondition(generation.item(write.item), write) for write in edit.writes]
+        while True:
+            start = generation.next_counter
+            try:
+                generation.commit(edit, text)
+                break
+            except UnrecognizedData as error:
+                if not is_peer_blocked(error):
+                    raise
+                # The old peer edits no more, so the forged delta never gets what it depends on.
+                generation.change_peer(self._new_peer())
+        peer, counters = generation.document.peer, (start, generation.next_counter)
+        size = len(text.encode())
+        self._unsent.append(OwnEdit(edit, found, next(self._serials), peer, counters, size))
+
+    def outgoing(self) -> OutgoingDelta | None:
+        """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
+        with self.lock:
+            if self._resend or not self._unsent:
+                return self._resend
+            batch: list[OwnEdit] = []
+            size, peer = 0, self._unsent[0].peer
+            for own in self._unsent:
+                size += own.size
+                if batch and (size > BATCH_BYTES or own.peer != peer):
+                    break
+                batch.append(own)
+            self._mark_sent(batch)
+            data = self.generation.delta(
+                {peer: batch[0].counters[0]}, {peer: batch[-1].counters[1]}
+            )
+            return OutgoingDelta(data, batch[-1].serial, len(batch))
+
+    def _mark_sent(self, edits: Iterable[OwnEdit]) -> None:
+        for own in edits:
+            own.sent_in = self.generation.base.generation
+
+    def acknowledge(self, upto: int) -> None:
+        """Notes that a delta is stored. It has no effect on edits that were repeated since."""
+        with self.lock:
+            if self._resend and self._resend.upto <= upto:
+                self._resend = None
+            while self._unsent and self._unsent[0].serial <= upto:
+                self._acknowledged.append(self._unsent.popleft())
+
+    def full_delta(self, since: Clock | None = None) -> bytes:
+        """Everybody's edits since the snapshot, as one delta."""
+        with self.lock:
+            self._mark_sent(self._unsent)
+            return self.generation.delta(since or {})
+
+    def merge(self, deltas: Iterable[bytes]) -> int:
+        """Applies deltas, in any order and any number of times.
+
+        Returns how many deltas or edits were refused: damaged ones, and those of another snapshot.
+        """
+        with self.lock:
+            known = len(self.generation.log)
+            refused = self.generation.merge(deltas)
+            self._changes.extend(self.generation.log[known:])
+            return refused
+
+    def snapshot(self) -> bytes:
+        """The whole plan, unsent edits included. Once it is stored, every replica must `rebase`."""
+        with self.lock:
+            self._mark_sent(self._unsent)
+            return self.generation.snapshot(self._lost.latest(), self._now_ms()).pack()
+
+    def rebase(self, snapshot: bytes | None, deltas: Iterable[bytes] = ()) -> int:
+        """Continues from what is stored, after a trim or a failover; `outgoing` has what it lacks.
+
+        On another snapshot, own edits that have not arrived are repeated, or become conflicts. On
+        the same one, lost edits of all writers are sent again as they were. Returns what `merge`
+        does. Raises UnrecognizedData for a damaged snapshot, and then changes nothing.
+        """
+        with self.lock:
+            new = self._new_generation(read_snapshot(snapshot))
+            refused = new.merge(deltas := list(deltas))
+            stored = new.document.clock()
+            if new.base.id == self.generation.base.id:
+                self.merge(deltas)
+                known = self.generation.document.clock()
+                if not self._resend:
+                    known |= {own.peer: own.counters[0] for own in reversed(self._unsent)}
+            else:
+                if new.base.id in self._previous:
+                    new.merge([self._previous[new.base.id]])
+                known = new.document.clock()
+                self._move_to(new)
+            self._resend = None
+            if not includes(stored, known):
+                edits = max(1, len(self._unsent))
+                self._resend = OutgoingDelta(self.full_delta(stored), next(self._serials), edits)
+            return refused
+
+    def _move_to(self, new: PlanGeneration) -> None:
+        old = self.generation
+        self._collect_conflicts()
+        self._previous = {old.base.id: old.delta({})}
+        edits = [*(own for own in self._acknowledged if not is_forgotten(new, own)), *self._unsent]
+        self._use(new)
+        if self._titles is not None and self._titles.mostly_unused:
+            self._titles = None
+        if self._titles is not None:
+            changed = {name for name, _ in old.base.lines.items() ^ new.base.lines.items()}
+            self._titles_due |= changed | {one.write.item for one in old.log}
+        self._acknowledged.clear()
+        self._unsent.clear()
+        size, merged = sum(own.size for own in edits), len(new.log)
+        for own in edits:
+            if not new.has_edit(own.edit.id):
+                edit = repeated(new, own)
+                self._commit(edit, edit.text())
+            elif size <= RECENT_BYTES:
+                self._acknowledged.append(own)
+            size -= own.size
+        missed = list(missed_writes(old, new))
+        if any(one.write.field == "title" for one in missed):
+            self._report(self._hints(TITLES_PAGE))
+        self._changes.extend(missed)
+        self._changes.extend(one for one in new.log[:merged] if not old.has_edit(one.edit))
+        self._changes.extend(one for one in new.log[merged:] if one.write.action == "conflict")
+        kept = [one.id for one in new.base.conflicts if one.id in self._reported]
+        self._reported = dict.fromkeys([*list(self._reported)[-RECENT_MAX:], *kept])
+
+    def take_changes(self) -> list[PlanChange]:
+        """The own and received changes since the last call: the latest 10,000."""
+        with self.lock:
+            return [self._changes.popleft().change() for _ in range(len(self._changes))]
+
+    def take_conflicts(self, *, own_items: bool = False) -> list[PlanConflict]:
+        """The conflicts that this replica has not returned before.
+
+        own_items: saves time by leaving lost writes in which it had no part for later.
+        """
+        with self.lock:
+            self._collect_conflicts(own_items=own_items)
+            return [_copied(self._conflicts.popleft()) for _ in range(len(self._conflicts))]
+
+    def _collect_conflicts(self, *, own_items: bool = False) -> None:
+        self._report(self._lost.take(self._is_unsent, own_items=own_items))
+        self._report(self.stale_reads())
+        log = self.generation.log
+        if self._titles_due or any(one.write.field == "title" for one in log[self._taken :]):
+            self._report(self._hints(TITLES_PAGE))
+        self._taken = len(log)
+
+    def _is_unsent(self, edit: str) -> bool:
+        writer, _, number = edit.partition("#")
+        own = writer == self.writer and bool(self._unsent)
+        return own and int(number) >= self._unsent[0].edit.number
+
+    def _report(self, conflicts: Iterable[PlanConflict]) -> None:
+        for conflict in conflicts:
+            if conflict.id not in self._reported:
+                self._conflicts.append(conflict)
+            self._reported[conflict.id] = self._reported.pop(conflict.id, None)
+
+    def conflicts(self) -> list[PlanConflict]:
+        """The lost writes, then the reads that are stale now, then the titles that are similar."""
+        with self.lock:
+            return [
+                _copied(one) for one in (*self._lost.all(), *self.stale_reads(), *self._hints())
+            ]
+
+    def stale_reads(self) -> list[PlanConflict]:
+        """The declared reads that are stale now."""
+        with self.lock:
+            if self._stale[0] != len(self.generation.log):
+                self._stale = len(self.generation.log), stale_reads(self.generation)
+                self._stale_items = {conflict.item for conflict in self._stale[1]}
+            return self._stale[1]
+
+    def is_stale(self, item: str) -> bool:
+        """Whether an item has a stale read."""
+        with self.lock:
+            return bool(self.stale_reads()) and item in self._stale_items
+
+    def _hints(self, limit: int | None = None) -> list[PlanConflict]:
+        writes = (one.write for one in self.generation.log[self._titles_checked :])
+        names = {write.item for write in writes if write.field in {"title", "exists"}}
+        if self._titles is None:
+            self._titles, names = SimilarTitles(), {one.write.item for one in self.generation.log}
+            names.update(self.generation.base.lines)
+        self._titles_checked = len(self.generation.log)
+        due = self._titles_due
+        due |= names
+        page = [due.pop() for _ in range(min(limit or len(due), len(due)))]
+        self._titles.refresh(map(self.generation.item, page))
+        return [] if due else self._titles.hints()
+
+    def at(self, at_ms: int) -> Replica:
+        """A read-only copy with the edits up to a time.
+
+        Raises NotFound (log-trimmed) before the last trim.
+        """
+        with self.lock:
+            base = self.generation.base
+            if at_ms < base.at_ms:
+                raise NotFound(
+                    f"The history of this plan was trimmed: ask for {base.at_ms / 1000} seconds "
+                    f"since 1970 or later, not for {at_ms / 1000}.",
+                    code="log-trimmed",
+                    oldest_ms=base.at_ms,
+                )
+            past = Replica(me=self.me, peer=0, now_ms=self._now_ms, window_ms=self._window_ms)
+            past._use(self._new_generation(base))
+            past.merge([self.generation.delta({}, self.generation.clock_at(at_ms))])
+            past.read_only = "it shows the past; edit the plan itself"
+            return past

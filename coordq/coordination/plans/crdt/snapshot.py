@@ -1,0 +1,99 @@
+"""The stored form of a whole plan: one line for each item, which is parsed when it is used."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape
+from coordq.coordination.plans.crdt.edits import is_json, to_json
+from coordq.coordination.plans.model import PlanConflict
+from coordq.errors import UnrecognizedData
+
+_UNPACKED_MAX: Final = 512 * 1024 * 1024
+_HEADER: Final = {
+    "generation": int,
+    "at_ms": int,
+    "digest": str,
+    "writers": {str: [int]},
+    "forgotten": int,
+    "readers": [str],
+    "names": str,
+    "conflicts": [
+        dict.fromkeys(("id", "kind", "item", "field", "kept_by", "lost_by", "other"), str)
+        | {"at_ms": int}
+    ],
+}
+
+
+@dataclass(frozen=True, slots=True)
+class PlanSnapshot:
+    """A plan at a trim. The defaults are those of an empty plan."""
+
+    id: bytes = b""
+    """A hash of the stored form."""
+    generation: int = 0
+    at_ms: int = 0
+    digest: int = 0
+    writers: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """For each writer, the number of its last edit, and the generation in which that arrived."""
+    forgotten: int = -1
+    """Writers whose last edit arrived in this generation or before may be missing."""
+    readers: list[str] = field(default_factory=list)
+    """The items that have declared reads."""
+    conflicts: list[PlanConflict] = field(default_factory=list)
+    lines: dict[str, bytes] = field(default_factory=dict)
+    order: bytes = b""
+    """See `edit_order.py`."""
+    texts: bytes = b""
+
+    def pack(self) -> bytes:
+        """The stored form; zlib adds a checksum."""
+        header = {
+            "generation": self.generation,
+            "at_ms": self.at_ms,
+            "digest": f"{self.digest:x}",
+            "writers": self.writers,
+            "forgotten": self.forgotten,
+            "readers": self.readers,
+            "names": " ".join(self.lines),
+            "conflicts": [conflict.to_json() for conflict in self.conflicts],
+        }
+        parts = [to_json(header).encode(), *self.lines.values(), self.order, self.texts]
+        return zlib.compress(b"\n".join(parts), 3)
+
+
+def read_snapshot(data: bytes | None) -> PlanSnapshot:
+    """Parses `PlanSnapshot.pack`; no data is an empty plan. Raises UnrecognizedData."""
+    try:
+        return _unpack(data) if data else PlanSnapshot()
+    except (ValueError, TypeError, zlib.error) as error:
+        raise UnrecognizedData(
+            f"The snapshot of a plan is damaged: {error}. Restore it, or delete the plan."
+        ) from None
+
+
+def _unpack(data: bytes) -> PlanSnapshot:
+    stream = zlib.decompressobj()
+    whole = stream.decompress(data, _UNPACKED_MAX)
+    header = check_shape(read_json(whole[: whole.index(b"\n")]), _HEADER)
+    if not stream.eof or not is_json(header, 64):
+        raise ValueError("it is incomplete, too large or not valid JSON")
+    names = header["names"].split()
+    _, *lines, order, texts = whole.split(b"\n", len(names) + 2)
+    return PlanSnapshot(
+        id=blake2b(data, digest_size=16).digest(),
+        generation=header["generation"],
+        at_ms=header["at_ms"],
+        digest=int(header["digest"], 16),
+        writers={writer: (number, last) for writer, (number, last) in header["writers"].items()},
+        forgotten=header["forgotten"],
+        readers=header["readers"],
+        conflicts=[PlanConflict(**fields) for fields in header["conflicts"]],
+        lines=dict(zip(names, lines, strict=True)),
+        order=order,
+        texts=texts,
+    )

@@ -1,0 +1,163 @@
+"""The reads and edits of a plan. All of them are local, and none waits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.coordination.plans.crdt.edits import FieldWrite
+from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanItem, item_id, item_writes
+from coordq.coordination.plans.shared_values import (
+    ReplicaProtocol,
+    SharedCounter,
+    SharedMap,
+    SharedRegister,
+    SharedSet,
+    item_not_found,
+)
+from coordq.errors import InvalidInput, InvalidOption
+from coordq.fleet.bus.causal.clock import CausalRelation
+
+
+class PlanView:
+    """The items and shared values of a plan, as one replica knows them."""
+
+    def __init__(self, replica: ReplicaProtocol) -> None:
+        self._replica = replica
+
+    def add(self, item: str, /, **values: Any) -> PlanItem:
+        """Adds an item; `PlanItem.update` describes the values and their errors.
+
+        Concurrent adds of one id give one item, with the fields of all. Raises InvalidInput
+        (invalid-name), or InvalidInput (invalid-plan-edit) if the plan has the item already.
+        """
+        with self._replica.lock:
+            generation = self._replica.generation
+            state = generation.item(check_name("item", item))
+            if state.exists:
+                raise InvalidInput(
+                    f"The plan has an item {item!r} already. Use plan[{item!r}].update(...).",
+                    code="invalid-plan-edit",
+                    item=item,
+                )
+            writes = item_writes(generation, state, {"description": "", **values})
+            self._replica.edit([FieldWrite(item, "exists", "set", value=True), *writes])
+            return PlanItem(self._replica, item)
+
+    def remove(self, item: str | PlanItem) -> None:
+        """Removes an item; concurrent edits of it become conflicts.
+
+        Raises NotFound (plan-item-not-found).
+        """
+        with self._replica.lock:
+            self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
+
+    def get(self, item: str) -> PlanItem | None:
+        """The item with this id, or None."""
+        return PlanItem(self._replica, item_id(item)) if item in self else None
+
+    def __getitem__(self, item: str | PlanItem) -> PlanItem:
+        item = item_id(item)
+        if item not in self:
+            raise item_not_found(item)
+        return PlanItem(self._replica, item)
+
+    def __contains__(self, item: object) -> bool:
+        item = item_id(item)
+        if not isinstance(item, str) or "/" in item:
+            return False
+        with self._replica.lock:
+            return self._replica.generation.item(item).exists
+
+    def ids(self) -> list[str]:
+        """The ids of all items in the order of their creation, the same on all replicas."""
+        with self._replica.lock:
+            return [name for name in self._replica.generation.names() if "/" not in name]
+
+    def items(self) -> list[PlanItem]:
+        """All items, in the order of `ids`."""
+        return [PlanItem(self._replica, item) for item in self.ids()]
+
+    def __iter__(self) -> Iterator[PlanItem]:
+        return iter(self.items())
+
+    def __len__(self) -> int:
+        return len(self.ids())
+
+    def to_dict(self) -> dict[str, dict[str, Any]]:
+        """All items at one moment, as JSON by id."""
+        with self._replica.lock:
+            return {item.id: item.to_dict() for item in self}
+
+    def history(self, item: str | PlanItem) -> list[PlanChange]:
+        """The changes of an item, or of a shared value such as `map/settings`, oldest first.
+
+        Of the time before the last trim, it has the latest 20 and the last write of each field.
+        Raises NotFound (plan-item-not-found).
+        """
+        item = item_id(item)
+        with self._replica.lock:
+            if not isinstance(item, str) or not self._replica.generation.item(item).history:
+                raise item_not_found(item)
+            return [one.change() for one in self._replica.generation.item(item).history]
+
+    def at(self, time: datetime | float) -> PlanView:
+        """A read-only plan with the edits made up to a time, and all that their writers had seen.
+
+        time: an aware datetime or seconds since 1970, such as `change.at_ms / 1000`.
+        Raises InvalidOption (invalid-time), or NotFound (log-trimmed) for a time before the last
+        trim.
+        """
+        if isinstance(time, datetime) and time.tzinfo is not None:
+            time = time.timestamp()
+        if not is_number(time, 0, 2**33):
+            raise InvalidOption(
+                f"at({time!r:.60}): give an aware datetime or seconds since 1970.",
+                code="invalid-time",
+            )
+        return PlanView(self._replica.at(round(time * 1000)))
+
+    def conflicts(self) -> list[PlanConflict]:
+        """The lost writes, the reads that are stale now, and the items with similar titles."""
+        return self._replica.conflicts()
+
+    def digest(self) -> str:
+        """A hash of all values: the same on all replicas that have received all edits."""
+        return self._replica.digest()
+
+    def compare(self, one: PlanChange, other: PlanChange) -> CausalRelation:
+        """Whether `one` happened before `other`, after it, or concurrently, by vector clocks.
+
+        Trims keep the latest 256 KiB of this order; for two writers' edits that are both older, the
+        answer is `unknown`. An edit that was repeated after a trim counts as made then. Raises
+        InvalidInput.
+        """
+        if not all(isinstance(change, PlanChange) for change in (one, other)):
+            raise InvalidInput("compare() takes two changes, as history() and watch() give them.")
+        if not one.edit or not other.edit:
+            return CausalRelation.UNKNOWN
+        with self._replica.lock:
+            return self._replica.generation.compare(one.edit, other.edit)
+
+    def register(self, name: str) -> SharedRegister:
+        """A single value beside the items. Raises InvalidInput (invalid-name)."""
+        return SharedRegister(self._replica, _shared("register", name), "fields.value")
+
+    def map(self, name: str) -> SharedMap:
+        """A map beside the items. Raises InvalidInput (invalid-name)."""
+        return SharedMap(self._replica, _shared("map", name))
+
+    def set(self, name: str) -> SharedSet:
+        """An add-wins set beside the items. Raises InvalidInput (invalid-name)."""
+        return SharedSet(self._replica, _shared("set", name))
+
+    def counter(self, name: str) -> SharedCounter:
+        """A counter beside the items. Raises InvalidInput (invalid-name)."""
+        return SharedCounter(self._replica, _shared("counter", name), "counters.value")
+
+
+def _shared(kind: str, name: str) -> str:
+    return f"{kind}/{check_name(kind, name)}"

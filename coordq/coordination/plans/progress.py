@@ -1,0 +1,167 @@
+"""The progress of a plan: how much is done, when the rest is expected, and its milestones.
+
+As that of a flow, the forecast assumes that every item starts as soon as the items in its `after`
+are done, and that somebody is free to do it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from graphlib import CycleError, TopologicalSorter
+from itertools import islice
+from statistics import fmean
+from typing import Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import check_shape, read_each, read_ms
+from coordq.work.flows.milestones import Milestone, milestones
+
+MILESTONES_MAP: Final = "coordq.work.flows.milestones"
+"""The shared map of a plan that holds its milestones: {needs, by in ms} by name."""
+REASONS_MAX: Final = 20
+_LOST: Final = {"failed": "has failed", "cancelled": "was cancelled"}
+
+
+@dataclass(frozen=True, slots=True)
+class ItemForecast:
+    """What a forecast needs to know about an item."""
+
+    status: str
+    fraction: float = 0.0
+    estimate_ms: float | None = None
+    left_ms: float | None = None
+    """How long it still takes once it can run; None: unknown."""
+    after: tuple[str, ...] = ()
+    waits_for: tuple[str, ...] = ()
+    """The blockers that its task reports, or the approvals and signals of its flow."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanMilestone(Milestone):
+    """A milestone of a plan. Its `needs` and `blockers` are ids of items."""
+
+    at_risk: bool = False
+    """Whether it is late or missed, or an item that it waits for cannot go on."""
+    reasons: tuple[str, ...] = ()
+    """Why it is at risk, or has no expected time; at most 20."""
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        return {**Milestone.to_json(self), "at_risk": self.at_risk, "reasons": list(self.reasons)}
+
+
+@dataclass(frozen=True, slots=True)
+class PlanProgress(JSONFields):
+    """How far a plan is. Cancelled items count only in `statuses`."""
+
+    total: int
+    done: int
+    statuses: dict[str, int]
+    """How many items have each status."""
+    fraction: float
+    """From 0 to 1: the progress of all items, weighted by their estimates. An item without an
+    estimate has the average weight."""
+    expected_ms: int | None
+    """When all items are expected to be done, in ms since 1970; None if unknown, or if they are."""
+    milestones: tuple[PlanMilestone, ...]
+    """The earliest date first."""
+
+
+def compute_plan_progress(
+    items: Mapping[str, ItemForecast], declared: Mapping[str, Any], *, now_ms: int
+) -> PlanProgress:
+    """Sums up items by id. declared: the content of MILESTONES_MAP; invalid entries are skipped."""
+    forecast = _PlanForecast(items, now_ms)
+    counted = {key: one for key, one in items.items() if one.status != "cancelled"}
+    usual = fmean([one.estimate_ms for one in counted.values() if one.estimate_ms] or [1])
+    weights = [one.estimate_ms or usual for one in counted.values()]
+    shares = [1 if one.status == "done" else one.fraction for one in counted.values()]
+    ends = [forecast.expected.get(key, 0) for key, one in counted.items() if one.status != "done"]
+    states = {key: one.status for key, one in items.items() if one.status in _LOST}
+    states |= {key: "succeeded" for key, one in items.items() if one.status == "done"}
+    listed = read_each("milestone", _read_milestone, sorted(declared.items()))
+    found = milestones({"milestones": listed}, states, now_ms=now_ms, expected_ms=forecast.expected)
+    return PlanProgress(
+        total=len(counted),
+        done=len(counted) - len(ends),
+        statuses=dict(Counter(one.status for one in items.values())),
+        fraction=fmean(shares, weights) if counted else 0.0,
+        expected_ms=max(ends) if ends and all(ends) else None,
+        milestones=tuple(map(forecast.explain, found)),
+    )
+
+
+def _read_milestone(name: str, stored: Any) -> dict[str, Any]:
+    return {"name": name, "needs": check_shape(stored["needs"], [str]), "by": read_ms(stored["by"])}
+
+
+class _PlanForecast:
+    """The expected end of each item that is not done, and what keeps the others from having one."""
+
+    def __init__(self, items: Mapping[str, ItemForecast], now_ms: int) -> None:
+        self._items, self._now_ms = items, now_ms
+        self._done = {key for key, one in items.items() if one.status == "done"}
+        self._before = {
+            key: [other for other in one.after if other not in self._done]
+            for key, one in items.items()
+            if key not in self._done
+        }
+        self._ordered: set[str] = set()
+        self.expected: dict[str, int] = {}
+        sorter = TopologicalSorter(self._before)
+        with suppress(CycleError):  # two valid edits can make one; the other items are still sorted
+            sorter.prepare()
+        while ready := sorter.get_ready():
+            self._ordered.update(ready)
+            for key in ready:
+                self._expect(key)
+            sorter.done(*ready)
+
+    def _expect(self, key: str) -> None:
+        if self._obstacle(key) or (left_ms := self._items[key].left_ms) is None:
+            return
+        if all(other in self.expected for other in self._before[key]):
+            ends = (self.expected[other] for other in self._before[key])
+            self.expected[key] = max(ends, default=self._now_ms) + round(left_ms)
+
+    def _obstacle(self, key: str) -> str:
+        """Why an item cannot go on; "" if it can."""
+        item = self._items.get(key)
+        if item is None:
+            return f"{key} is not in the plan"
+        if item.status in _LOST:
+            return f"{key} {_LOST[item.status]}"
+        if item.status == "blocked":
+            return ": ".join(filter(None, (f"{key} is blocked", ", ".join(item.waits_for))))
+        return "" if key in self._ordered else f"{key} waits for items that wait for each other"
+
+    def explain(self, milestone: Milestone) -> PlanMilestone:
+        """Adds whether a milestone is at risk, and why."""
+        needed = [key for key in milestone.needs if key not in self._done]
+        seen = set(needed)
+        for key in needed:  # it grows by what these come after
+            needed.extend([other for other in self._before.get(key, ()) if other not in seen])
+            seen.update(self._before.get(key, ()))
+        risks = list(islice(self._risks(milestone.by_ms, needed), REASONS_MAX))
+        unknown = [
+            f"{key} will wait for {', '.join(item.waits_for)}"
+            if item.waits_for
+            else f"{key} has no estimate"
+            for key in needed
+            if not self._obstacle(key) and (item := self._items[key]).left_ms is None
+        ]
+        return PlanMilestone(
+            **asdict(milestone), at_risk=bool(risks), reasons=(*risks, *unknown)[:REASONS_MAX]
+        )
+
+    def _risks(self, by_ms: int, needed: list[str]) -> Iterator[str]:
+        if needed and 0 < by_ms < self._now_ms:
+            yield f"its date passed {format_duration(self._now_ms - by_ms)} ago"
+        yield from filter(None, map(self._obstacle, needed))
+        for key in needed:
+            if by_ms and (late_ms := self.expected.get(key, 0) - by_ms) > 0:
+                yield f"{key} is expected {format_duration(late_ms)} after the date"

@@ -1,0 +1,1 @@
+"""Exchanges the edits of a replica with Redis."""

@@ -1,0 +1,86 @@
+# Generated from ../storage.py by scripts/generate_sync_client.py: do not edit.
+"""Operations on stored plans that need no background work."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from coordq.coordination.plans import calls
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.calls import PlanCursor, PlanInfo
+from coordq.coordination.plans.replication.stored_plan import StoredPlan, first_cursor, new_replica
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound, UnrecognizedData
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.replica import Replica
+
+CHUNK_BYTES: Final = 256 * 1024
+
+
+def load(engine: Engine, at: PlanCursor) -> StoredPlan:
+    """Reads the current generation in pages. Raises NotFound (plan-not-found), UnrecognizedData."""
+    at = PlanCursor(at.name, at.shard, at.id)
+    snapshot: bytes | None = None
+    deltas: list[bytes] = []
+    while True:
+        page = engine.run(calls.exchange(at))
+        at = page.cursor
+        if page.verdict in ("deleted", "missing"):
+            raise NotFound(
+                f"There is no plan {at.name!r}. `client.plans.open` creates it.",
+                code="plan-not-found",
+                name=at.name,
+            )
+        if page.verdict != "read":
+            snapshot, deltas = _read_snapshot(engine, at), []
+        deltas += page.deltas
+        if snapshot is None or len(snapshot) == at.snapshot_bytes:
+            if at.is_at_end:
+                return StoredPlan(at, snapshot, deltas)
+        elif page.verdict == "read":  # no trim has replaced it meanwhile
+            raise UnrecognizedData(
+                f"The snapshot of plan {at.name!r} is incomplete. Call `trim()` on a replica "
+                "that is still open, or delete the plan."
+            )
+
+
+def _read_snapshot(engine: Engine, at: PlanCursor) -> bytes | None:
+    if not at.snapshot_id:
+        return None
+    key = plan_keys.plan_snapshot(keys.root(engine.namespace, at.shard), at.snapshot_id)
+    chunks: list[bytes] = []
+    while chunk := engine.execute(at.shard, "HGET", key, len(chunks)):
+        chunks.append(chunk)
+    return b"".join(chunks)
+
+
+def store_snapshot(engine: Engine, at: PlanCursor, snapshot_id: str, snapshot: bytes) -> bool:
+    """Uploads a snapshot in chunks. Returns whether it has started the next generation."""
+    starts = range(0, len(snapshot), CHUNK_BYTES)
+    for number, start in enumerate(starts):
+        chunk = snapshot[start : start + CHUNK_BYTES]
+        if not engine.run(calls.stage_chunk(at, snapshot_id, number, chunk)):
+            break
+    return bool(engine.run(calls.finish_trim(at, snapshot_id, len(starts), len(snapshot))))
+
+
+def read_plan(engine: Engine, name: str) -> Replica:
+    """Returns a copy of a plan that neither sends nor receives. Raises like `load`."""
+    stored = load(engine, first_cursor(name, engine.shards))
+    replica = new_replica("reader", stored.snapshot)
+    replica.merge(stored.deltas)
+    return replica
+
+
+def list_plans(engine: Engine) -> list[PlanInfo]:
+    """Returns all plans, by name."""
+    found: list[PlanInfo] = []
+    for shard in range(engine.shards):
+        page = engine.run(calls.list_page(shard, ""))
+        found += page
+        while len(page) == calls.LIST_PAGE:
+            page = engine.run(calls.list_page(shard, page[-1].name))
+            found += page
+    return sorted(found, key=lambda plan: plan.name)

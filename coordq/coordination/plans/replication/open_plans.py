@@ -1,0 +1,78 @@
+"""The plans that a client has open in one process, and the thread on which they sync.
+
+Both clients use a thread: so edits travel while the caller computes, and a plan belongs to no event
+loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from coordq.base.ids import new_id
+from coordq.coordination.plans import calls
+from coordq.coordination.plans.replication import storage
+from coordq.coordination.plans.replication.replica_sync import ReplicaSync
+from coordq.coordination.plans.replication.replicator import Replicator
+from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.redis_url import RedisURL
+from coordq.engine.sync_loop_runner import LoopThread
+from coordq.errors import CoordqError, InvalidOption
+
+_log = logging.getLogger("coordq.plans")
+
+
+class OpenPlans:
+    """Opens and closes replicas. Its coroutines run on `thread`, which starts on first use."""
+
+    def __init__(self, address: RedisURL, shards: int, redis_timeout_s: float | None) -> None:
+        self.thread = LoopThread()
+        self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-plans")
+        self._engine.shards = shards
+        self._open: set[Replicator] = set()
+
+    async def open(
+        self, name: str, me: str, wanted: calls.PlanOptions, *, create: bool
+    ) -> Replicator:
+        """Loads a plan, and starts its background work."""
+        engine = self._engine
+        at = first_cursor(name, engine.shards)
+        new_replica(me)  # with a bad name or without the extra, nothing is created
+        options = await engine.run(calls.create(at, new_id() if create else "", wanted))
+        stored = await storage.load(engine, at)
+        if wanted.window_ms not in (0, options.window_ms):
+            raise InvalidOption(
+                f"Plan {name!r} was created with another conflict_window. Leave it out.",
+                option="conflict_window",
+            )
+        replicator = Replicator(engine, ReplicaSync(engine, stored, me, options))
+        self._open.add(replicator)
+        await replicator.start()
+        with suppress(CoordqError):  # the background work tries again, and logs why it fails
+            await replicator.follower.follow()
+        return replicator
+
+    async def close_plan(self, replicator: Replicator) -> None:
+        """Closes one plan. Raises the error that kept it from sending its last edits."""
+        try:
+            await replicator.close()
+        finally:
+            self._open.discard(replicator)
+
+    def close(self) -> None:
+        """Closes all plans and ends the thread; blocks until then."""
+        self.thread.close(self._close_all)
+
+    async def _close_all(self) -> None:
+        try:
+            await asyncio.gather(*map(self._close_or_log, tuple(self._open)))
+        finally:
+            await self._engine.close()
+
+    async def _close_or_log(self, one: Replicator) -> None:
+        try:
+            await self.close_plan(one)
+        except CoordqError as error:
+            _log.warning("plan %s: %d edits are lost: %s", one.name, one.replica.unsent, error)

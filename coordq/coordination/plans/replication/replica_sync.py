@@ -1,0 +1,165 @@
+"""The steps by which one replica and Redis exchange edits. They run one at a time.
+
+A stream that has reached its limit is sealed: it takes no delta until a writer has replaced it by a
+snapshot. So it is bounded without a supervisor, and no trim has to race against writers.
+
+Each step may be cancelled at any `yield`: the cursor moves only together with the replica.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from coordq.base.ids import new_id
+from coordq.coordination.plans import calls
+from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
+from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.replication import storage
+from coordq.coordination.plans.replication.stored_plan import StoredPlan, new_replica
+from coordq.coordination.plans.stored_conflicts import write_conflict
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import NotFound
+
+REPORT_PAGE: Final = 100
+_log = logging.getLogger("coordq.plans")
+
+
+class ReplicaSync:
+    """A replica, and how far it has got with the stored plan."""
+
+    def __init__(
+        self, engine: AsyncEngine, stored: StoredPlan, me: str, options: PlanOptions
+    ) -> None:
+        self._engine = engine
+        self.me, self._options = me, options
+        self.cursor = stored.cursor
+        self.replica = new_replica(me, stored.snapshot, options.window_ms)
+        self.is_deleted = False
+        self._own_conflicts: dict[str, PlanConflict] = {}
+        self._other_conflicts: dict[str, PlanConflict] = {}
+        self._reported: set[str] = set()
+        self._merge(stored.deltas)
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether Redis lacks edits."""
+        return self.replica.unsent > 0
+
+    async def receive(self) -> None:
+        """Merges all that the stream has. Raises NotFound (plan-not-found)."""
+        while True:
+            page = await self._engine.run(calls.exchange(self.cursor))
+            await self._follow(page)
+            if self.cursor.is_at_end and page.verdict != "missing":
+                return
+
+    async def send(self) -> None:
+        """Sends one batch, merges what is new, and trims if that is due and nobody else does it."""
+        if self.cursor.is_sealed:
+            page = await self._engine.run(calls.exchange(self.cursor))
+        elif batch := self.replica.outgoing():
+            page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
+            if page.verdict == "stored":
+                self.replica.acknowledge(batch.upto)
+        else:
+            return
+        await self._follow(page)
+        if self.cursor.is_sealed:
+            await self.trim()
+
+    async def trim(self) -> None:
+        """Replaces the stream by a snapshot, unless another replica is doing so."""
+        base, snapshot_id = self.cursor.snapshot_id, new_id()
+        if not await self._engine.run(calls.begin_trim(self.cursor, snapshot_id)):
+            return
+        await self.receive()
+        if self.cursor.snapshot_id == base:
+            await self.report_all()
+            await storage.store_snapshot(
+                self._engine, self.cursor, snapshot_id, self.replica.snapshot()
+            )
+            await self.receive()
+
+    async def report(self, *, of_others: bool = False) -> None:
+        """Stores the conflicts in which this replica took part.
+
+        of_others: also the rest. All replicas find those, and their writers may have died.
+        """
+        for one in self.replica.take_conflicts(own_items=not of_others):
+            is_own = self.me in (one.kept_by, one.lost_by)
+            (self._own_conflicts if is_own else self._other_conflicts)[one.id] = one
+        for found in (self._own_conflicts, *([self._other_conflicts] if of_others else [])):
+            while page := list(islice(found.values(), REPORT_PAGE)):
+                await self._engine.run(
+                    calls.add_conflicts(self.cursor, list(map(write_conflict, page)))
+                )
+                self._reported.update(found.pop(one.id).id for one in page)
+
+    async def report_all(self) -> None:
+        """Also reports what was found in earlier generations and still stands.
+
+        So Redis keeps the id of a conflict for as long as a replica can find it again.
+        """
+        with self.replica.lock:
+            found = self.replica.conflicts()
+            if self.has_unsent:  # a trim may still reverse which of two writes is lost
+                hints = (one for one in found if one.kind in ("stale-read", "similar"))
+                found = [*self.replica.generation.base.conflicts, *hints]
+        self._other_conflicts |= {one.id: one for one in found if one.id not in self._reported}
+        await self.report(of_others=True)
+
+    async def compare_digest(self) -> bool:
+        """Compares the state with that of others. Returns False if edits are still under way."""
+        with self.replica.lock:
+            if self.has_unsent or not self.cursor.is_at_end:
+                return False
+            digest = self.replica.digest()
+        if await self._engine.run(calls.compare_digest(self.cursor, digest, self.me)):
+            text = (
+                "replicas of plan %s differ after the same edits; trim() on one gives all its state"
+            )
+            _log.error(text, self.cursor.name)
+        return True
+
+    def deleted_error(self) -> NotFound:
+        """Returns the error for a use after the plan was deleted."""
+        name = self.cursor.name
+        return NotFound(
+            f"Plan {name!r} was deleted. Open it again to start anew.",
+            code="plan-not-found",
+            name=name,
+        )
+
+    async def _follow(self, page: DeltaPage) -> None:
+        if page.verdict == "deleted":
+            self.is_deleted, self.replica.read_only = True, "it was deleted"
+            raise self.deleted_error()
+        if page.verdict == "missing":
+            await self._engine.run(calls.create(self.cursor, self.cursor.id, self._options))
+        elif page.verdict in ("trimmed", "lost"):
+            await self._reload(page)
+        else:
+            self._merge(page.deltas)
+            self.cursor = page.cursor
+
+    async def _reload(self, page: DeltaPage) -> None:
+        found = page.cursor
+        if page.verdict == "lost" or found.generation <= self.cursor.generation:
+            _log.warning("Redis has lost edits of plan %s; they are sent again", found.name)
+        if self.cursor.snapshot_id and not found.snapshot_id and found.last == START:
+            await storage.store_snapshot(self._engine, found, new_id(), self.replica.snapshot())
+        stored = await storage.load(self._engine, found)
+        if stored.cursor.snapshot_id != self.cursor.snapshot_id:
+            self.replica.take_conflicts()  # the replica that trimmed has reported them
+            self._own_conflicts, self._other_conflicts = {}, {}
+        self.replica.rebase(stored.snapshot, stored.deltas)
+        self.cursor, self._reported = stored.cursor, set()
+
+    def _merge(self, deltas: Sequence[bytes]) -> None:
+        if deltas and (refused := self.replica.merge(deltas)):
+            _log.warning("plan %s: %d damaged deltas are left out", self.cursor.name, refused)

@@ -1,0 +1,299 @@
+"""The background work of an open plan: it sends and receives edits, and wakes watchers.
+
+All coroutines run on the client's plan thread, see `open_plans.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar, cast
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.model import PlanChange
+from coordq.coordination.plans.replication.replica_sync import ReplicaSync
+from coordq.coordination.plans.runs.follower import RunFollower
+from coordq.coordination.plans.runs.runner import ItemRuns
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S
+from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
+
+R = TypeVar("R")
+BATCH_PAUSE_MAX_S: Final = 0.05
+SEALED_PAUSE_S: Final = 0.02
+RETRY_S: Final = 0.5
+CLOSE_TRIM_S: Final = 10.0
+"""How long `close` lets a trim go on, in case Redis is away."""
+DIGEST_SHARE: Final = 0.02
+"""The share of the time that comparing digests may take: it reads the whole plan."""
+WATCHED_MAX: Final = 10_000
+_log = logging.getLogger("coordq.plans")
+
+
+class ChangeBuffer:
+    """The newest changes that a watcher has not taken yet."""
+
+    def __init__(self) -> None:
+        self.changes: deque[PlanChange] = deque(maxlen=WATCHED_MAX)
+
+
+class Replicator:
+    """Keeps one replica and Redis up to date with each other."""
+
+    def __init__(self, engine: AsyncEngine, steps: ReplicaSync) -> None:
+        self.engine, self.steps, self.replica = engine, steps, steps.replica
+        self.name = steps.cursor.name
+        self.is_online = self.is_closed = False
+        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        self._tasks = BackgroundTasks()
+        self._step_lock = asyncio.Lock()
+        self._edited, self._changed = asyncio.Event(), asyncio.Event()
+        self._is_wake_pending = False
+        self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
+        self._compared, self._compare_after = "", 0.0
+        self._followed: ChangeBuffer | None = None
+        runs = ItemRuns(engine, self.name, steps.cursor.shard)
+        self.follower = RunFollower(self, runs)
+        self.replica.on_edit = self._on_edit
+        _replicators.add(self)
+
+    # -- from any thread -----------------------------------------------------------------------
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it came into this process by a fork."""
+        return self._pid != os.getpid()
+
+    def check_open(self) -> None:
+        """Raises ClientClosed or NotFound (plan-not-found) if edits can no longer be sent."""
+        if self.is_inherited:
+            raise _inherited_error(self.name)
+        if self.is_closed:
+            raise ClientClosed(f"Plan {self.name!r} is closed. Open it again.")
+        if self.steps.is_deleted:
+            raise self.steps.deleted_error()
+
+    def new_buffer(self) -> ChangeBuffer:
+        """Returns a buffer that gets all changes from now on, as long as it is referred to."""
+        self.check_open()
+        with self.replica.lock:
+            self._fill_buffers()
+            self._buffers.add(buffer := ChangeBuffer())
+        return buffer
+
+    def recent_changes(self) -> list[PlanChange] | None:
+        """Returns the changes since the follower's last call; None if they are not known."""
+        with self.replica.lock:
+            old, self._followed = self._followed, self.new_buffer()
+            return list(old.changes) if old and len(old.changes) < WATCHED_MAX else None
+
+    def _fill_buffers(self) -> None:
+        with self.replica.lock:
+            changes = self.replica.take_changes()
+            for buffer in self._buffers:
+                buffer.changes.extend(changes)
+
+    def _on_edit(self) -> None:
+        if not self._is_wake_pending:
+            self._is_wake_pending = True
+            self._loop.call_soon_threadsafe(self._wake)
+
+    # -- what callers wait for -----------------------------------------------------------------
+
+    def check_online(self) -> None:
+        """Raises RedisUnreachable while the plan is offline, and what `check_open` raises."""
+        self.check_open()
+        if not self.is_online:
+            raise RedisUnreachable(f"Plan {self.name!r} is offline. Call `go_online()` first.")
+
+    async def start(self) -> None:
+        """Starts the background work, unless it runs."""
+        if not self.is_online:
+            self.is_online = True
+            self._edited.set()
+            self._tasks.keep_running(lambda: self._repeat(self._send_when_edited))
+            self._tasks.keep_running(lambda: self._repeat(self._receive_when_written))
+            self._tasks.keep_running(lambda: self._repeat(self.follower.follow_in_turn))
+
+    async def stop(self) -> None:
+        """Ends the background work; edits stay local."""
+        self.is_online = False
+        await self._tasks.close()
+
+    async def catch_up(self) -> None:
+        """Receives the edits that Redis has, and sends nothing."""
+        await self._step(self.steps.receive)
+
+    async def sync(self) -> None:
+        """Returns when Redis has all edits made so far, and the replica all that Redis had."""
+        last = self.replica.last_number
+        await self._step(self.steps.receive)
+        while not self.replica.is_acknowledged(last):
+            await self._send()
+        with suppress(RedisFull):
+            await self._step(self.steps.report)
+
+    async def report_all(self) -> None:
+        """Syncs, and stores every conflict that this replica has found."""
+        await self.sync()
+        with suppress(RedisFull):
+            await self._step(self.steps.report_all)
+
+    async def trim(self) -> None:
+        """Returns when this or another replica has trimmed the plan."""
+        await self.sync()
+        base = self.steps.cursor.snapshot_id
+        while self.steps.cursor.snapshot_id == base:
+            await self._step(self.steps.trim)
+            if self.steps.cursor.snapshot_id == base:
+                await asyncio.sleep(SEALED_PAUSE_S)
+                await self._step(self.steps.receive)
+
+    async def wait_for_changes(self, buffer: ChangeBuffer, timeout_s: float | None) -> None:
+        """Waits until the buffer has a change, the time is over, or the plan is closed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                self._fill_buffers()
+                while not (buffer.changes or self.is_closed):
+                    self.check_open()
+                    self._changed.clear()
+                    await self._changed.wait()
+                    self._fill_buffers()
+
+    async def close(self) -> None:
+        """Sends what is unsent, and ends the background work, also if sending fails."""
+        with self.replica.lock:
+            self.replica.read_only = "it is closed; open it again"
+        try:
+            await self._wait_for_own_trim()
+            await self._tasks.close()
+            if self.steps.has_unsent and not (self.is_closed or self.steps.is_deleted):
+                self.is_online = True
+                await self.sync()
+        except CoordqError:
+            if not self.replica.only_follows_tasks:
+                raise
+        finally:
+            self.is_closed, self.is_online = True, False
+            if self._buffers:
+                self._fill_buffers()
+            self._changed.set()
+
+    async def _wait_for_own_trim(self) -> None:
+        """A cancelled trim would keep all writers waiting until its lease ends."""
+        if self.steps.cursor.is_sealed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TRIM_S), self._step_lock:
+                    await self._tasks.close()
+
+    # -- in the background ---------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        self._is_wake_pending = False
+        self._edited.set()
+        self._changed.set()
+
+    async def _step(self, step: Callable[[], Awaitable[R]]) -> R:
+        async with self._step_lock:
+            try:
+                self.check_online()
+                return await step()
+            finally:
+                self._changed.set()
+                if self.steps.has_unsent or self.replica.is_indexing:
+                    self._edited.set()
+
+    async def _send(self) -> None:
+        await self._step(self.steps.send)
+        if self.steps.cursor.is_sealed:
+            await asyncio.sleep(SEALED_PAUSE_S)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        logged = ""
+        while not self.steps.is_deleted:
+            try:
+                await work()
+                logged = ""
+            except CoordqError as error:
+                if logged != error.code:
+                    _log.warning("plan %s is not in sync: %s", self.name, error)
+                logged = error.code
+                await asyncio.sleep(RETRY_S)
+
+    async def _send_when_edited(self) -> None:
+        await self._edited.wait()
+        self._edited.clear()
+        if self.steps.has_unsent:
+            began = clock.monotonic()
+            await self._send()
+            await self._step(self.steps.report)
+            await _pause_after(began)
+        elif self.replica.is_indexing:
+            began = clock.monotonic()
+            await self._step(self.steps.report)
+            await _pause_after(began)
+
+    async def _receive_when_written(self) -> None:
+        at = self.steps.cursor
+        key = plan_keys.plan_deltas(keys.root(self.engine.namespace, at.shard), at.name)
+        words = ("XREAD", "COUNT", 1, "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, at.position)
+        # This only wakes us. The script reads, since it also notices trims and lost entries.
+        is_quiet = not await self.engine.execute(at.shard, *words, timeout_s=BLOCK_S)
+        began = clock.monotonic()
+        async with self._step_lock:
+            if self.steps.cursor.position != at.position:
+                return  # a send has read it
+        await self._step(self.steps.receive)
+        await self._step(lambda: self.steps.report(of_others=is_quiet))
+        if is_quiet:
+            await self._compare_digest()
+        else:
+            await _pause_after(began)
+
+    async def _compare_digest(self) -> None:
+        began, position = clock.monotonic(), self.steps.cursor.position
+        is_due = position != self._compared and began >= self._compare_after
+        if is_due and await self._step(self.steps.compare_digest):
+            self._compared = position
+            self._compare_after = began + min((clock.monotonic() - began) / DIGEST_SHARE, 30)
+
+
+async def _pause_after(began: float) -> None:
+    """Pauses as long as a step took, so that batches grow with the load."""
+    await asyncio.sleep(min(clock.monotonic() - began, BATCH_PAUSE_MAX_S))
+
+
+_replicators: weakref.WeakSet[Replicator] = weakref.WeakSet()
+
+
+class _InheritedLock:
+    """Refuses reads and edits: the fork may have copied half a merge, and no more edits arrive."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __enter__(self) -> None:
+        raise _inherited_error(self._name)
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+
+def _inherited_error(name: str) -> ClientClosed:
+    return ClientClosed(f"Plan {name!r} was opened before a fork. Open it again.")
+
+
+def _refuse_inherited_plans() -> None:
+    for one in _replicators:
+        one.replica.lock = cast("Any", _InheritedLock(one.name))
+
+
+os.register_at_fork(after_in_child=_refuse_inherited_plans)

@@ -1,0 +1,121 @@
+"""Keeps the status, progress and assignee of started items equal to those of their runs.
+
+It compares states and replays no events. So it does not matter who has missed what: any replica can
+do it at any time, and the next round corrects an edit that came late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from coordq.base.untrusted_data import log_unreadable
+from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.model import PlanChange
+from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
+from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
+from coordq.engine.call import chunks
+from coordq.errors import InvalidInput, ReadOnly
+
+ROUND_MS: Final = 1000
+
+
+class ReplicatorProtocol(Protocol):
+    """What following needs of a `Replicator`."""
+
+    replica: Replica
+
+    def check_online(self) -> None:
+        """Raises unless the plan is open and online."""
+
+    async def catch_up(self) -> None:
+        """Receives the edits that Redis has."""
+
+    def recent_changes(self) -> list[PlanChange] | None:
+        """Returns the changes since the last call; None if they are not known."""
+
+
+class RunFollower:
+    """Follows the runs of one open plan, on the client's plan thread."""
+
+    def __init__(self, replicator: ReplicatorProtocol, runs: ItemRuns) -> None:
+        self.runs = runs
+        self._replicator, self._replica = replicator, replicator.replica
+        self._lock = asyncio.Lock()
+        self._cursor = 0.0
+        self._started: set[str] = set()
+        self._due: set[str] = set()
+        """Started items whose run can still change, or that were edited since the last round."""
+
+    async def follow_in_turn(self) -> None:
+        """One round in the background. Of all replicas, one a second reads the runs."""
+        await asyncio.sleep(ROUND_MS / 1000)
+        await self._find_due()
+        if not self._due:
+            return
+        self._replicator.check_online()
+        if await self.runs.claim_refresh(ROUND_MS):
+            await self.follow()
+
+    async def follow(self, items: Collection[str] | None = None) -> dict[str, ItemRun]:
+        """Updates these items, or all that may need it, and returns their runs."""
+        runs: dict[str, ItemRun] = {}
+        await self._find_due()
+        for page in chunks(sorted(self._due if items is None else items), READ_MAX):
+            async with self._lock:
+                runs |= await self._follow_page(list(page))
+        return runs
+
+    async def _find_due(self) -> None:
+        async with self._lock:
+            self._replicator.check_online()
+            items, self._cursor = await self.runs.started_after(self._cursor)
+            self._started.update(items)
+            self._due.update(items)
+            if not self._started:
+                return
+            changes = self._replicator.recent_changes()
+            edited = {one.item for one in changes or () if one.field in FOLLOWED_FIELDS}
+            self._due |= self._started if changes is None else self._started & edited
+
+    async def _follow_page(self, items: list[str]) -> dict[str, ItemRun]:
+        self._replicator.check_online()
+        plan = self._replica.plan
+        runs = await self.runs.get(items)
+        with self._replica.lock:
+            differs = any(one not in plan or self._difference(one, runs.get(one)) for one in items)
+        if differs:
+            await self._replicator.catch_up()  # another replica may have made the edit
+            for one in runs.values():
+                if one.item not in plan:  # it was removed, since an item is sent before its start
+                    with suppress(ReadOnly):
+                        await self.runs.detach(one.item, one.id)
+            runs = await self.runs.get(items)
+            for item in items:
+                self._write(item, runs.get(item))
+        self._due -= {one for one in items if one not in runs or runs[one].is_final}
+        self._started -= {one for one in items if one not in runs and one not in plan}
+        return runs
+
+    def _difference(self, item: str, run: ItemRun | None) -> dict[str, Any]:
+        """The fields of an item that have to change."""
+        found = self._replica.plan.get(item)
+        if found is None or (run is None and not found.run):
+            return {}
+        if run is None:  # it was detached, or a failover has lost it
+            has_ended = found.status in ENDED_STATUSES
+            return {"run": None} if has_ended else {"run": None, "status": "todo", "progress": 0}
+        wanted = run.item_fields().items()
+        return {name: value for name, value in wanted if getattr(found, name) != value}
+
+    def _write(self, item: str, run: ItemRun | None) -> None:
+        with self._replica.lock:
+            if values := self._difference(item, run):
+                found = self._replica.plan[item]
+                try:
+                    with self._replica.acting_as(f"task:{run.id if run else found.run}"):
+                        found.update(**values)
+                except InvalidInput as error:
+                    log_unreadable("run of item", item, error)

@@ -1,0 +1,45 @@
+"""Turns the fields of an item into its task or its flow."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from coordq.errors import InvalidFlow, InvalidOption
+from coordq.work.flows.file.parser import parse_standalone
+from coordq.work.flows.file.values import FieldReader
+from coordq.work.flows.flow import Flow
+from coordq.work.tasks.options import NAMES
+
+_OF_WHOLE_FLOW: Final = ("force", "durability")
+
+
+def flow_of(item: Mapping[str, Any], flow: object, given: Mapping[str, Any]) -> Flow:
+    """Returns `flow`, or builds the item's own. Raises InvalidInput."""
+    merged = {**options_of(item), **given}
+    options = {name: value for name, value in merged.items() if name not in _OF_WHOLE_FLOW}
+    flow = item["flow"] if flow is None else flow
+    if isinstance(flow, str | dict):
+        return parse_standalone(flow, f"flow of item {item['id']}", options)
+    if not isinstance(flow, Flow):
+        raise InvalidFlow(f"{flow!r:.60} is not a flow: give a Flow, or what a flow file holds.")
+    if ignored := [name for name in options if name != "priority" or name in given]:
+        raise InvalidOption(
+            f"A Flow has its own options: give {', '.join(ignored)} to the Flow, not to item "
+            f"{item['id']!r} or its start.",
+            option=ignored[0],
+        )
+    return flow
+
+
+def options_of(item: Mapping[str, Any]) -> dict[str, Any]:
+    """The item's `options`, written as in a flow file, and the fields that are options."""
+    try:
+        options = FieldReader(Path(f"item {item['id']}")).options("options", item["options"], NAMES)
+    except InvalidFlow as error:
+        raise InvalidOption(error.message, option="options") from None
+    fields = {name: item[name] for name in ("role", "capabilities") if item[name]}
+    return (
+        options | fields | ({} if item["priority"] == "normal" else {"priority": item["priority"]})
+    )

@@ -1,0 +1,55 @@
+"""The task or flow that was started for an item, and the fields that the item takes from it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.work.tasks.progress import Progress
+
+FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
+ENDED_STATUSES: Final = ("done", "failed", "cancelled")
+PROGRESS_STEP: Final = 5
+"""An item's progress follows in steps of so many percent, so that a run makes few edits."""
+
+
+@dataclass(frozen=True, slots=True)
+class ItemRun:
+    """The task or flow of an item, as Redis has it now."""
+
+    item: str
+    id: str
+    is_flow: bool
+    name: str
+    estimate_ms: int
+    status: str
+    """queued, running, blocked, done, failed or cancelled."""
+    has_record: bool = True
+    """False when its record has expired, and only its outcome is left."""
+    worker: str | None = None
+    """The agent that has it or ended it. "": it was given back. None: unknown, or never claimed."""
+    step_task: str = ""
+    """For a flow, the name of the task that `worker` has claimed."""
+    since_ms: int = 0
+    """When a task entered its state."""
+    due_ms: int = 0
+    """When a delayed task becomes ready; 0: it is not delayed."""
+    progress: Progress | None = None
+    """What a task has reported, or how many steps of a flow have ended."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether it can no longer change; one that failed can be retried while it has a record."""
+        return self.status == "done" or not self.has_record
+
+    def item_fields(self) -> dict[str, Any]:
+        """The fields that its item should have; those that it knows nothing about are left out."""
+        fields: dict[str, Any] = {"run": self.id, "status": self.status}
+        if self.worker is not None:
+            fields["assignee"] = self.worker or None
+        if self.status == "done":
+            fields["progress"] = 100
+        elif self.status not in ENDED_STATUSES:
+            percent = min(99, round(100 * ((self.progress and self.progress.fraction) or 0)))
+            fields["progress"] = percent - percent % PROGRESS_STEP
+        return fields

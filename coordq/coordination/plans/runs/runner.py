@@ -1,0 +1,265 @@
+"""Starts and reads the tasks and flows of a plan's items; see lua/lib/plan_runs.lua."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.ids import is_id, new_id, shard_of
+from coordq.base.untrusted_data import read_each, read_int, read_ms
+from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.runs.model import ItemRun
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE, Call, chunks
+from coordq.engine.replication import replicated
+from coordq.errors import CoordqError, InvalidOption, NotFound, UnrecognizedData
+from coordq.fleet.agents.calls import get_agents
+from coordq.fleet.agents.directory import Directory
+from coordq.fleet.agents.run_outcomes import AgentResolver
+from coordq.work.flows import calls
+from coordq.work.flows.deletion import delete_flow
+from coordq.work.flows.model import FlowPlan
+from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
+from coordq.work.tasks import operations
+from coordq.work.tasks.calls import enqueue
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.options import TaskOptions, make_template
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.progress import Progress, parse_progress
+
+READ_MAX: Final = 100
+AGENTS_CACHED: Final = 10_000
+_STATUS_BY_LETTER: Final = {
+    **dict.fromkeys("wdq", "queued"),
+    "r": "running",
+    "p": "blocked",
+    "s": "done",
+    "f": "failed",
+    "c": "cancelled",
+}
+"""By the letter of a task's state, or the first one of a flow's."""
+
+
+class ItemRuns:
+    """The operations on the runs of one plan. All of them are on the plan's shard."""
+
+    def __init__(self, engine: AsyncEngine, plan: str, shard: int) -> None:
+        self._engine = engine
+        self.plan = plan
+        self.shard = shard
+        self.root = keys.root(engine.namespace, shard)
+        self._agents: dict[tuple[str, str, str], str] = {}
+        """By run, claimant and name, the agent of a task that runs in a worker."""
+
+    def task_request(
+        self, name: str, args: Mapping[str, Any] | None, options: TaskOptions
+    ) -> TaskRequest:
+        """Builds the request for the task of an item. Raises InvalidInput."""
+        for option in ("id", "unique", "on_full"):
+            value = getattr(options, option)
+            if value == "shed" if option == "on_full" else value is not None:
+                raise InvalidOption(
+                    f"The task of an item cannot have {option}={value!r}: leave it out.",
+                    option=option,
+                )
+        template = make_template(name, options)
+        template = replace(template, spec_line=f"{template.spec_line} P={self.plan}")
+        return TaskRequest(new_id(self.shard), template, dump_args(name, args))
+
+    async def start_task(self, item: str, request: TaskRequest, replaces: str) -> EnqueueResult:
+        """Enqueues a task unless the item has a run. Raises what enqueueing raises."""
+        return await operations.enqueue(
+            self._engine,
+            request,
+            lambda one, on_full=None: self.start_task_call(item, one, replaces, on_full),
+        )
+
+    def start_task_call(
+        self, item: str, request: TaskRequest, replaces: str = "", on_full: str | None = None
+    ) -> Call[EnqueueResult]:
+        """The call of `start_task`, which a full queue makes it repeat."""
+        template = request.template
+        plain = request._replace(template=replace(template, durable=False))
+        entry = f"{request.id} task {template.spec.name} {template.spec.estimate_ms}"
+        inner = enqueue.enqueue(plain, on_full=on_full)
+        return self._once(
+            "plans/start_task", inner, (item, replaces, entry), durable=template.durable
+        )
+
+    async def start_flow(
+        self, item: str, flow: FlowPlan, replaces: str, options: TaskOptions
+    ) -> EnqueueResult:
+        """Stages a flow, and starts it unless the item has a run by then."""
+        for call in calls.stage_pages(flow, force=options.force):
+            await self._engine.run(call)
+        result = await self._engine.run(self.start_flow_call(item, flow, replaces, options))
+        if not result.created:
+            with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
+                await delete_flow(self._engine, flow.id)
+        return result
+
+    def start_flow_call(
+        self, item: str, flow: FlowPlan, replaces: str, options: TaskOptions
+    ) -> Call[EnqueueResult]:
+        """The last call of `start_flow`."""
+        return self._once(
+            "plans/start_flow",
+            calls.start(flow, force=options.force),
+            (item, replaces, f"{flow.id} flow {flow.name} 0"),
+            durable=options.durability == "replica",
+        )
+
+    def _once(
+        self, script: str, inner: Call[Any], head: tuple[str, str, str], *, durable: bool
+    ) -> Call[EnqueueResult]:
+        """Makes `inner` depend on the item having no run. head: item, replaces, entry."""
+        own_id = head[2].partition(" ")[0]
+
+        def read(reply: Any) -> EnqueueResult:
+            if reply[0] == b"no-plan":
+                raise NotFound(
+                    f"Plan {self.plan!r} was deleted: open it anew.",
+                    code="plan-not-found",
+                    name=self.plan,
+                )
+            if reply[0] == b"started":
+                run_id = reply[1].decode(errors="replace")
+                return EnqueueResult(run_id, created=run_id == own_id)
+            return inner.read(reply) or EnqueueResult(own_id)
+
+        call = Call(script, self.shard, (self.plan, *head, *inner.args), read)
+        if not durable:
+            return call
+        return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
+
+    async def detach(self, item: str, run_id: str = "") -> bool:
+        """Forgets the run of an item, also one that cannot be read. Returns whether it had one.
+
+        run_id: only if it still is this one.
+        """
+        words = ("HGET", plan_keys.plan_runs(self.root, self.plan), f"item:{item}")
+        entry: bytes | None = await self._engine.execute(self.shard, *words)
+        if entry is not None:
+            await self._engine.run(self.detach_call(item, run_id or entry[:22]))
+        return entry is not None
+
+    def detach_call(self, item: str, run_id: str | bytes) -> Call[int]:
+        """Forgets the run of an item, if it still is this one."""
+        return Call("plans/detach_run", self.shard, (self.plan, item, run_id), int)
+
+    async def started_after(self, cursor: float) -> tuple[list[str], float]:
+        """Returns the items that were started after a cursor (0: all), and the next cursor."""
+        key, items = plan_keys.plan_starts(self.root, self.plan), []
+        while True:
+            words = ("ZRANGEBYSCORE", key, f"({cursor!r}", "+inf", "WITHSCORES", "LIMIT", 0, PAGE)
+            flat: list[bytes] = await self._engine.execute(self.shard, *words)
+            items += [item.decode(errors="replace") for item in flat[::2]]
+            cursor = float(flat[-1]) if flat else cursor
+            if len(flat) < 2 * PAGE:
+                return items, cursor
+
+    async def claim_refresh(self, length_ms: int) -> bool:
+        """Returns whether no other replica has followed the runs within the last `length_ms`."""
+        key = plan_keys.plan_refreshed(self.root, self.plan)
+        return bool(await self._engine.execute(self.shard, "SET", key, 1, "NX", "PX", length_ms))
+
+    def get_call(self, items: Sequence[str]) -> Call[list[ItemRun]]:
+        """Reads the runs of up to 100 items. Those that cannot be read are logged and left out."""
+        return Call(
+            "plans/get_runs",
+            self.shard,
+            (self.plan, *items),
+            lambda reply: read_each("run of item", self._read_run, reply),
+        )
+
+    async def get(self, items: Sequence[str]) -> dict[str, ItemRun]:
+        """Reads the runs of items; an item without one is left out."""
+        runs: dict[str, ItemRun] = {}
+        for page in chunks(items, READ_MAX):
+            for run in await self._engine.run(self.get_call(page)):
+                runs[run.item] = run
+                if run.is_flow and run.has_record:
+                    with suppress(UnrecognizedData):
+                        runs[run.item] = _with_steps(
+                            run, await self._engine.run(get_graph_page(run.id, 0))
+                        )
+        return runs | await self._with_agents(runs)
+
+    async def _with_agents(self, runs: Mapping[str, ItemRun]) -> dict[str, ItemRun]:
+        """Returns the runs that a process of a worker has claimed, with the name of the agent."""
+        found, resolver = {}, None
+        for item, run in runs.items():
+            if not run.worker or "/" not in run.worker:
+                continue
+            key = run.id, run.worker, run.step_task or run.name
+            if not (agent := self._agents.get(key)):
+                if resolver is None:
+                    resolver = AgentResolver(directory := Directory())
+                    directory.apply(await self._engine.run(get_agents()), clock.monotonic())
+                if len(self._agents) >= AGENTS_CACHED:
+                    self._agents.clear()
+                agent = self._agents[key] = resolver.agent_of(*key[1:])
+            found[item] = replace(run, worker=agent or None)
+        return found
+
+    def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
+        entry, outcome, record, reported, due, flow_state, total, left = row
+        run_id, kind, name, estimate_ms = entry.decode().split(" ")
+        if not is_id(run_id) or shard_of(run_id) != self.shard:
+            raise ValueError("it names no task or flow of the plan's shard")
+        run = ItemRun(item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "")
+        if record:
+            run = replace(run, due_ms=read_ms(int(float(due or 0))))
+            return _with_record(run, record, parse_progress(reported))
+        if flow_state not in (b"", b"swept"):
+            ended = Progress(read_int(total) - read_int(left), read_int(total))
+            return replace(run, status=_STATUS_BY_LETTER[flow_state[:1].decode()], progress=ended)
+        # without an outcome it was deleted before it ended
+        letter, worker = (outcome.decode() or "c -").split(" ")
+        status = _STATUS_BY_LETTER[letter]
+        return replace(run, status=status, has_record=False, worker=_worker_name(worker) or None)
+
+
+def _worker_name(claimant: str) -> str:
+    """The claimant of a record; "" for none."""
+    return "" if claimant == "-" else claimant
+
+
+def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> ItemRun:
+    """Adds what the first line of a task's record says; see lua/lib/record.lua."""
+    state, *rest = record.partition(b"\n")[0].decode().split(" ")
+    status = _STATUS_BY_LETTER[state[0]]
+    if status == "running" and progress and progress.blockers:
+        status = "blocked"
+    since_ms, worker = (read_ms(rest[3]), _worker_name(rest[4])) if rest else (0, "")
+    is_known = worker or (status == "queued" and since_ms)
+    return replace(
+        run,
+        status=status,
+        since_ms=since_ms,
+        worker=worker if is_known else None,
+        progress=progress,
+    )
+
+
+def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
+    """Adds who works on a flow, or did last, and whether it waits: by its first 500 steps."""
+    claimed = [
+        (one.state == "running", one.since_ms, one.worker, one.name)
+        for one in page.steps
+        if one.worker
+    ]
+    states, status = {step.state for step in page.steps}, run.status
+    if status == "running" and page.pages == 1:
+        if "suspended" in states and states.isdisjoint({"running", "ready", "scheduled"}):
+            status = "blocked"
+        elif states <= {"waiting", "ready", "scheduled"}:
+            status = "queued"
+    worker, task = max(claimed)[2:] if claimed else (None, "")
+    return replace(run, status=status, worker=worker, step_task=task)

@@ -1,0 +1,53 @@
+"""Adds a snapshot of each changed plan to the agents' memory, every ten minutes."""
+
+from __future__ import annotations
+
+import asyncio
+from importlib.util import find_spec
+from typing import ClassVar, Final
+
+from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, log_unreadable
+from coordq.coordination.memory.work_history.recorder_settings import get_settings
+from coordq.coordination.plans.memory_entry import read_plan_entry
+from coordq.errors import is_error
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
+
+EVERY_MS: Final = 600_000
+CHECK_S: Final = 60.0
+
+
+class PlanSnapshotter(LeaderService):
+    """Takes the snapshots. Its cursor, `plans`, is the time at which its last round began."""
+
+    name: ClassVar[str] = "plan-snapshotter"
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Take the snapshots that are due; none without the extra `plans`."""
+        if find_spec("loro") is None:
+            return CHECK_S
+        from coordq.coordination.plans.replication.storage import list_plans
+
+        settings = await term.run(get_settings())
+        cursor = settings.cursors.get(b"plans", b"")
+        since_ms = count_or_zero(cursor)
+        if since_ms > settings.now_ms:
+            since_ms = 0
+        if settings.now_ms - since_ms >= EVERY_MS:
+            plans = await list_plans(term.engine)
+            if changed := [plan.name for plan in plans if plan.updated_ms >= since_ms]:
+                await self._take(term, changed, cursor, settings.now_ms)
+        return CHECK_S
+
+    async def _take(self, term: LeadershipTerm, plans: list[str], cursor: bytes, ms: int) -> None:
+        from coordq.coordination.memory.work_history.recorder_settings import record
+
+        for name in plans:
+            try:
+                entry = await asyncio.to_thread(await read_plan_entry(term.engine, name))
+            except READ_ERRORS as error:  # NotFound is one of them
+                if not is_error(error, "plan-not-found"):
+                    log_unreadable("plan", name, error)
+                continue
+            await term.run(record(term.epoch, "plans", (cursor, cursor), (), [entry]))
+            self.counts["snapshots"] += 1
+        await term.run(record(term.epoch, "plans", (cursor, b"%d" % ms), (), ()))

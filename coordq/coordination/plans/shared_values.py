@@ -1,0 +1,250 @@
+"""Values that many edit at once: on their own, or as the labels, counters and fields of an item.
+
+Each object is a live handle: a read gives a copy of the current value, and a write is one edit.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, MutableMapping, MutableSet, Sequence
+from contextlib import contextmanager
+from difflib import SequenceMatcher
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from coordq.base.names import KEY_MAX
+from coordq.base.number_validation import is_whole
+from coordq.coordination.plans.crdt.edits import FieldWrite, invalid
+from coordq.errors import NotFound
+
+if TYPE_CHECKING:
+    from threading import RLock
+
+    from coordq.coordination.plans.crdt.generation import PlanGeneration
+    from coordq.coordination.plans.crdt.item_state import ItemState
+    from coordq.coordination.plans.model import PlanConflict
+
+_WORDS_COMPARED_MAX: Final = 2000
+"""Longer texts are compared by lines: the time for it grows with the square."""
+
+
+class ReplicaProtocol(Protocol):
+    """What handles need of a `Replica`."""
+
+    lock: RLock
+    generation: PlanGeneration
+
+    def edit(self, writes: Sequence[FieldWrite]) -> None: ...
+    def digest(self) -> str: ...
+    def conflicts(self) -> list[PlanConflict]: ...
+    def is_stale(self, item: str) -> bool: ...
+    def at(self, at_ms: int) -> ReplicaProtocol: ...
+
+
+def item_not_found(item: object) -> NotFound:
+    """The error for an id that is not in the plan."""
+    return NotFound(
+        f"The plan has no item {item!r:.110}: the id is wrong, or the item was removed. "
+        "If another agent has just added it, call sync() first.",
+        code="plan-item-not-found",
+        item=item,
+    )
+
+
+class StateHandle:
+    """Refers to an item or shared value by name, so it stays valid across trims."""
+
+    def __init__(self, replica: ReplicaProtocol, name: str, field: str = "") -> None:
+        self._replica, self._name, self._field = replica, name, field
+
+    @contextmanager
+    def _state(self, *, to_edit: bool = False) -> Iterator[ItemState]:
+        with self._replica.lock:
+            state = self._replica.generation.item(self._name)
+            if to_edit and not state.exists:
+                raise item_not_found(self._name)
+            yield state
+
+    def _read(self, field: str, default: Any = None) -> Any:
+        with self._state() as state:
+            return state.value(field, default)
+
+    def _write(self, field: str, action: str, value: Any = None) -> None:
+        with self._state(to_edit=True):
+            self._replica.edit([FieldWrite(self._name, field, action, value)])
+
+
+class SharedRegister(StateHandle):
+    """One JSON value. Of concurrent writes, all keep the same one; the others are conflicts."""
+
+    def get(self, default: Any = None) -> Any:
+        """The value, or `default` if it was never set."""
+        return self._read(self._field, default)
+
+    def set(self, value: Any) -> None:
+        """Replaces the value. Raises InvalidInput (invalid-plan-edit) unless it is JSON."""
+        self._write(self._field, "set", value)
+
+    def __repr__(self) -> str:
+        return f"SharedRegister({self.get()!r})"
+
+
+class SharedCounter(StateHandle):
+    """A sum that starts at 0, and to which everybody's amounts count exactly once."""
+
+    @property
+    def value(self) -> float:
+        """The sum; an int if it is whole."""
+        total: float = self._read(self._field)
+        return total
+
+    def add(self, amount: float = 1) -> None:
+        """Adds a number, which may be negative. Raises InvalidInput (invalid-plan-edit)."""
+        self._write(self._field, "increment", amount)
+
+    def __repr__(self) -> str:
+        return f"SharedCounter({self.value!r})"
+
+
+def free_field(item: str, key: object) -> str:
+    """The field for a key of a map. Raises InvalidInput (invalid-plan-edit)."""
+    if not isinstance(key, str) or not 1 <= len(key) <= KEY_MAX:
+        raise invalid(item, "fields", key, f"a key of 1 to {KEY_MAX} characters")
+    return f"fields.{key}"
+
+
+class SharedMap(StateHandle, MutableMapping[str, Any]):
+    """JSON values by text keys, sorted. Each key is a register of its own."""
+
+    def __getitem__(self, key: str) -> Any:
+        with self._state() as state:
+            if not isinstance(key, str) or state.current(f"fields.{key}") is None:
+                raise KeyError(key)
+            return state.value(f"fields.{key}")
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._write(free_field(self._name, key), "set", value)
+
+    def __delitem__(self, key: str) -> None:
+        if key not in self:
+            raise KeyError(key)
+        self._write(f"fields.{key}", "unset")
+
+    def __iter__(self) -> Iterator[str]:
+        with self._state() as state:
+            return iter(state.keys("fields."))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def to_dict(self) -> dict[str, Any]:
+        """A copy of all entries at one moment."""
+        with self._state():
+            return {key: self[key] for key in self}
+
+    def items(self) -> Any:
+        """The entries at one moment, so that a loop survives the removals of others."""
+        return self.to_dict().items()
+
+    def values(self) -> Any:
+        """The values at one moment."""
+        return self.to_dict().values()
+
+    def __repr__(self) -> str:
+        return f"SharedMap({self.to_dict()!r})"
+
+
+def label_write(state: ItemState, action: str, label: object) -> FieldWrite:
+    """A write that replaces or removes the additions of a label that this replica has seen."""
+    observed = state.labels.get(label, ()) if isinstance(label, str) else ()
+    return FieldWrite(state.name, "labels", action, label, sorted(observed))
+
+
+class SharedSet(StateHandle, MutableSet[str]):
+    """Texts of 1 to 200 characters, sorted. An addition wins over a concurrent removal."""
+
+    def add(self, value: str) -> None:
+        """Adds an element; that is an edit even if it is there.
+
+        Raises InvalidInput (invalid-plan-edit).
+        """
+        with self._state(to_edit=True) as state:
+            self._replica.edit([label_write(state, "add", value)])
+
+    def discard(self, value: str) -> None:
+        """Removes an element if it is there."""
+        with self._state(to_edit=True) as state:
+            if value in self:
+                self._replica.edit([label_write(state, "discard", value)])
+
+    @classmethod
+    def _from_iterable(cls, values: Iterable[Any]) -> set[Any]:
+        return set(values)
+
+    def __contains__(self, value: object) -> bool:
+        with self._state() as state:
+            return isinstance(value, str) and value in state.labels
+
+    def __iter__(self) -> Iterator[str]:
+        labels: list[str] = self._read("labels")
+        return iter(labels)
+
+    def __len__(self) -> int:
+        with self._state() as state:
+            return len(state.labels)
+
+    def __repr__(self) -> str:
+        return f"SharedSet({list(self)!r})"
+
+
+class SharedText(StateHandle):
+    """Text in which concurrent edits all survive. Positions count as in Python's `str`.
+
+    Edits raise InvalidInput (invalid-plan-edit) for a position outside the text.
+    """
+
+    def insert(self, position: int, text: str) -> None:
+        """Inserts text before a position."""
+        self._splice(position, 0, text)
+
+    def append(self, text: str) -> None:
+        """Adds text at the end. Unlike other edits of text, a trim never makes it a conflict."""
+        self._splice(0, 0, text, at_end=True)
+
+    def delete(self, position: int, length: int = 1) -> None:
+        """Deletes characters from a position on."""
+        self._splice(position, length, "")
+
+    def _splice(self, start: int, length: int, text: object, *, at_end: bool = False) -> None:
+        with self._state(to_edit=True) as state:
+            size = len(state.text)
+            if not isinstance(text, str):
+                raise invalid(self._name, "description", text, "text")
+            if not is_whole(start, 0, size) or not is_whole(length, 0, size - start):
+                wanted = f"a position and a length within its {size} characters"
+                raise invalid(self._name, "description", (start, length), wanted)
+            if length or text:
+                self._write("description", "splice", [[None if at_end else start, length, text]])
+
+    def __str__(self) -> str:
+        return str(self._read("description"))
+
+    def __len__(self) -> int:
+        return len(str(self))
+
+    def __repr__(self) -> str:
+        return f"SharedText({str(self)!r})"
+
+
+def splices(old: str, new: str) -> list[list[Any]]:
+    """The edits that turn one text into another, last first. They replace whole words."""
+    for pattern in (r"\w+|\W", r"[^\n]*\n|[^\n]+", r"(?s).+"):
+        before, after = re.findall(pattern, old), re.findall(pattern, new)
+        if max(len(before), len(after)) <= _WORDS_COMPARED_MAX:
+            break
+    starts = [0, *accumulate(map(len, before))]
+    return [
+        [starts[start], starts[end] - starts[start], "".join(after[first:last])]
+        for tag, start, end, first, last in SequenceMatcher(None, before, after).get_opcodes()[::-1]
+        if tag != "equal"
+    ]

@@ -1,0 +1,200 @@
+"""`client.verdicts`: verified results of judges, their records, and evidence against them."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_name
+from coordq.base.untrusted_data import log_unreadable
+from coordq.coordination.verdicts import keys as verdict_keys
+from coordq.coordination.verdicts.calls import read_records
+from coordq.coordination.verdicts.model import (
+    Quorum,
+    Verdict,
+    VerdictRequest,
+    read_dissent,
+    write_header,
+)
+from coordq.coordination.verdicts.protocol.evidence import Evidence
+from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choose_judges
+from coordq.engine import keys
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
+from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.result_refs import FROM
+from coordq.work.tasks.results.completion import result_of
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.coordination.verdicts.judges.api import AsyncJudgesAPI
+
+LIST_VALID_S: Final = 1.0
+
+
+class AsyncVerdictHandle(AsyncTaskHandle[Verdict]):
+    """A task that judges decide. It keeps its request, as a worker can rewrite the one in Redis."""
+
+    __slots__ = ("_request", "_verdicts")
+
+    def __init__(
+        self, task: AsyncTaskHandle[Any], verdicts: AsyncVerdictsAPI, request: VerdictRequest
+    ) -> None:
+        self._tasks, self.id, self.created = task._tasks, task.id, task.created  # noqa: SLF001 - the same handle
+        self._verdicts = verdicts
+        self._request = request
+
+    async def result(self, timeout: float | None = None) -> Verdict:
+        """Waits for the verdict, up to `timeout` seconds. None: without limit.
+
+        Raises the errors of a task's handle, and InvalidInput (invalid-certificate) unless the
+        verdict answers the request.
+        """
+        task = await self._tasks._wait(self.id, timeout)  # noqa: SLF001 - not for users
+        return await self._verdicts.check_result(result_of(task), self._request, self.id)
+
+
+class AsyncVerdictsAPI(AsyncAPIBase):
+    """Tasks that a quorum of judges decides. All methods raise the errors of `judges.list`."""
+
+    def __init__(self, engine: AsyncEngine, tasks: AsyncTasksAPI, judges: AsyncJudgesAPI) -> None:
+        super().__init__(engine)
+        self._tasks = tasks
+        self._judges = judges
+        self._root = keys.root(engine.namespace, 0)
+        self._lists: dict[str, tuple[float, JudgeList]] = {}
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.tasks, client.judges)
+
+    async def enqueue(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        quorum: Quorum | None = None,
+        **options: Any,
+    ) -> AsyncVerdictHandle:
+        """Enqueues a task that judges decide, instead of one worker.
+
+        For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
+
+        Args:
+            name: The task that the judges run.
+            args: Its arguments, at most 200 KiB of JSON.
+            quorum: Which judges decide, and how. Default: `Quorum()`.
+            **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.
+
+        Returns:
+            A handle whose `result()` is a `Verdict` that was verified against this request.
+
+        Raises:
+            NotFound: There is no list of judges (`judge-not-found`).
+            Refused: The list has too few judges for the quorum (`too-few-judges`).
+            CoordqError: The errors of `client.tasks.enqueue`.
+        """
+        if not isinstance(quorum, Quorum):
+            quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+        task, options = quorum.as_task(name, **options)
+        request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
+        judge_list = await self.trusted_list(quorum.group)
+        choose_judges(judge_list, {}, request_id="", faults=quorum.faults)  # refuses too few
+        return AsyncVerdictHandle(await self._tasks.enqueue(task, args, **options), self, request)
+
+    async def get(self, task_id: str) -> Verdict:
+        """Returns the verdict of a task, for an hour also with the dissent that came late.
+
+        The certificate is checked against the task as Redis holds it, which a worker can rewrite.
+        A task's own handle, and `verify`, check it against what you asked.
+
+        Raises TaskNotFound, TaskFailed, TaskCancelled, InvalidInput (invalid-certificate),
+        InvalidOption for a task without a quorum, and Conflict for one that has not ended.
+        """
+        task = (await self._engine.run(queries.get_task(task_id))).task
+        has_inputs = task.spec.flow and FROM in (task.args or ())
+        request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
+        if not task.state.ended:
+            raise Conflict(f"Task {task_id} has no verdict yet. Ask `coordq why {task_id}`.")
+        verdict = await self.check_result(result_of(task), request, task_id)
+        key = verdict_keys.verdict_dissent(self._root, verdict.certificate.decision.id)
+        with suppress(ValueError, UnrecognizedData):
+            dissent = read_dissent(read_json(await self._engine.execute(0, "GET", key)))
+            return replace(verdict, dissent=dissent or verdict.dissent)
+        return verdict
+
+    async def verify(
+        self,
+        result: Any,
+        task: str,
+        args: Mapping[str, Any] | None = None,
+        *,
+        quorum: Quorum | None = None,
+        task_id: str | None = None,
+    ) -> Verdict:
+        """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
+
+        task, args: the name and the arguments that the verdict must be for.
+        quorum: what was asked for; by default `Quorum()`.
+        task_id: without it, an earlier verdict on the same call is accepted too.
+
+        Raises InvalidInput (invalid-certificate).
+        """
+        headers = write_header(task, quorum or Quorum())
+        request = VerdictRequest.of(headers, read_json(dump_args(task, args)))
+        return await self.check_result(result, request, task_id)
+
+    async def records(self, group: str = "default") -> dict[str, JudgeRecord]:
+        """Returns how each listed judge has behaved, by name, as the workers counted it."""
+        judge_list = await self.trusted_list(group)
+        key = verdict_keys.judge_records(self._root, group)
+        return read_records(judge_list, await self._engine.execute(0, "HGETALL", key))
+
+    async def evidence(self, group: str = "default") -> list[Evidence]:
+        """Returns the latest verified proof against each judge, for `client.judges.exclude`."""
+        judge_list = await self.trusted_list(group)
+        key = verdict_keys.judge_evidence(self._root, group)
+        found = []
+        for stored in await self._engine.execute(0, "HVALS", key):
+            try:
+                evidence = Evidence.decode(stored)
+                evidence.verify(judge_list)
+            except InvalidInput as error:
+                if not is_error(error, "invalid-evidence"):
+                    raise
+                log_unreadable("evidence in group", group, error)
+            else:
+                found.append(evidence)
+        return sorted(found, key=lambda evidence: evidence.judge)
+
+    async def trusted_list(self, group: str = "default", *, fresh: bool = False) -> JudgeList:
+        """Returns the list of judges that certificates are checked against, at most 1 s old."""
+        read_at, known = self._lists.get(check_name("group", group), (0.0, None))
+        if known is not None and not fresh and clock.monotonic() - read_at < LIST_VALID_S:
+            return known
+        latest = await self._judges.list(group)
+        self._lists[group] = clock.monotonic(), latest
+        return latest
+
+    async def check_result(
+        self, result: Any, request: VerdictRequest, task_id: str | None
+    ) -> Verdict:
+        """Returns the verdict in a result, or raises InvalidInput."""
+        group = request.quorum.group
+        with suppress_errors(
+            "invalid-certificate"
+        ):  # the list may have changed within the last second
+            return request.verify(result, task_id, await self.trusted_list(group))
+        return request.verify(result, task_id, await self.trusted_list(group, fresh=True))

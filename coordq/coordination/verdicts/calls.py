@@ -1,0 +1,50 @@
+"""Writes and reads the records of judges. Workers keep them, so they are reports, not proof."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from typing import Final
+
+from coordq.base.json_fields import plain
+from coordq.base.untrusted_data import count_or_zero
+from coordq.coordination.verdicts.model import to_dissent_views
+from coordq.coordination.verdicts.protocol.encoding import canonical_json
+from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord
+from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
+from coordq.engine.call import Call
+
+KEEP_S: Final = 90 * 86400
+"""How long the records and the evidence of a group are kept after their last change."""
+_COUNTERS: Final = tuple(field.name for field in fields(JudgeRecord))
+
+
+def record_decision(tally: VoteTally, *, abandoned: bool = False) -> Call[bool]:
+    """Adds a decision to the records of its judges, once, and keeps its dissent.
+
+    abandoned: the judges did not get their time, so only misconduct counts.
+    """
+    counts = " ".join(
+        f"{judge} {counter} {amount}"
+        for judge, record in tally.records().items()
+        for counter in (("bad_signatures", "equivocations") if abandoned else _COUNTERS)
+        if (amount := getattr(record, counter))
+    )
+    dissent = canonical_json(plain(to_dissent_views(tally.dissent())))
+    args = (tally.decision.judge_list.group, tally.decision.id, dissent, counts, KEEP_S)
+    return Call("verdicts/record", 0, args, bool)
+
+
+def read_records(judge_list: JudgeList, reply: Sequence[bytes]) -> dict[str, JudgeRecord]:
+    """Returns the record of each listed judge from an HGETALL; a damaged counter is 0."""
+    stored = dict(zip(reply[::2], reply[1::2], strict=True))
+    return {
+        judge.name: JudgeRecord(
+            *(
+                max(0, count_or_zero(stored.get(f"{judge.name} {one}".encode())))
+                for one in _COUNTERS
+            )
+        )
+        for judge in judge_list.judges
+    }

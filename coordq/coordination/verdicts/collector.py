@@ -1,0 +1,242 @@
+"""The built-in task `coordq.verdict`: it asks judges, and collects their signatures.
+
+The collector has no key and needs no trust: the caller verifies the certificate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.verdicts import keys as verdict_keys
+from coordq.coordination.verdicts.calls import KEEP_S, record_decision
+from coordq.coordination.verdicts.model import Verdict, VerdictRequest, to_dissent_views
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choose_judges
+from coordq.coordination.verdicts.protocol.messages import decision_id_of
+from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
+from coordq.coordination.verdicts.stream_loops import BatchSender, read_or_pause
+from coordq.coordination.verdicts.streams import CLOSE, OPEN, WORKERS, JudgeStreams
+from coordq.engine import keys
+from coordq.errors import CoordqError, NoAgreement, UnrecognizedData
+from coordq.work.handlers.context import Context
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+REPEAT_S: Final = 1.0
+REPEAT_MAX_S: Final = 4.0
+RECORD_EVERY_S: Final = 0.25
+TRIM_EVERY_S: Final = 2.0
+ENDED_MAX: Final = 500
+"""So many ended decisions may wait for late votes."""
+
+
+async def collect_verdict(
+    ctx: Context, args: Mapping[str, Any], collectors: dict[str, VerdictCollector]
+) -> dict[str, Any]:
+    """Returns the verdict that a task asks for, as JSON. collectors: the worker's, by group."""
+    request = VerdictRequest.of(ctx.headers, args)
+    group = request.quorum.group
+    while True:
+        judge_list = await ctx.client.verdicts.trusted_list(group)
+        if group not in collectors:
+            # It outlives this task, so it must not log under its id.
+            collectors[group] = contextvars.Context().run(VerdictCollector, ctx.client, group)
+        if verdict := await collectors[group].collect(ctx, request, judge_list):
+            return verdict.to_json()
+
+
+class _CollectedDecision:
+    def __init__(self, decision: Decision) -> None:
+        self.tally = VoteTally(decision)
+        self.decided = asyncio.Event()
+        self.all_voted = asyncio.Event()
+        self.record_at = math.inf
+        """When it stops waiting for late votes."""
+
+
+class VerdictCollector:
+    """Collects all verdicts of one group in one worker. It is silent while there are none."""
+
+    def __init__(self, client: AsyncClient, group: str) -> None:
+        self._client = client
+        self._engine = client.engine
+        self._root = keys.root(client.namespace, 0)
+        self._group = group
+        self._streams = JudgeStreams(client.engine, group)
+        self._sender = BatchSender(self._streams, WORKERS)
+        self._decisions: dict[str, _CollectedDecision] = {}
+        self._busy = asyncio.Event()
+        self._records: Mapping[str, JudgeRecord] = {}
+        self._records_read_at = -math.inf
+        self._tasks = BackgroundTasks()
+        for loop in (self._sender.run, self._read, self._keep_records, self._keep_trimming):
+            self._tasks.keep_running(loop)
+
+    async def collect(
+        self, ctx: Context, request: VerdictRequest, judge_list: JudgeList
+    ) -> Verdict | None:
+        """Returns the verdict; None if the list has changed before. Raises NoAgreement."""
+        key = verdict_keys.verdict_decision(self._root, ctx.task_id, judge_list.version)
+        decision = await self._choose_decision(key, ctx.task_id, request, judge_list)
+        if not self._busy.is_set():
+            self._streams.skip_to_now()
+        self._streams.follow(judge.name for judge in judge_list.active)
+        collected = self._decisions[decision.id] = _CollectedDecision(decision)
+        self._busy.set()
+        tally = collected.tally
+        try:
+            if not await self._wait_for_end(ctx, collected):
+                await self._engine.run(record_decision(tally, abandoned=True))
+                return None
+            if tally.outcome == "decided" and request.quorum.grace:
+                await _wait(collected.all_voted, request.quorum.grace)
+            collected.record_at = clock.monotonic()
+            collected.record_at += request.quorum.view_timeout if tally.outcome else 0
+        finally:
+            if collected.record_at == math.inf:  # given up: that is no judge's fault
+                self._close(collected)
+        if tally.certificate and tally.outcome == "decided":
+            return Verdict.of(tally.certificate, to_dissent_views(tally.dissent()))
+        await self._engine.execute(0, "DEL", key)  # a retry by hand is a new decision
+        what = (
+            "cannot agree" if tally.outcome else f"did not decide in {request.quorum.timeout:g} s"
+        )
+        raise NoAgreement(f"The judges of {request.task!r} {what}. {_describe(tally)}")
+
+    async def _choose_decision(
+        self, key: str, task_id: str, request: VerdictRequest, judge_list: JudgeList
+    ) -> Decision:
+        """Chooses judges, or continues the decision that an earlier attempt has begun."""
+        if clock.monotonic() - self._records_read_at > 1:
+            self._records_read_at = clock.monotonic()
+            with suppress(UnrecognizedData):
+                self._records = await self._client.verdicts.records(self._group)
+        judges = choose_judges(
+            judge_list, self._records, request_id=task_id, faults=request.quorum.faults
+        )
+        timeout_ms = round(request.quorum.timeout * 1000)
+        expires_ms = clock.redis_now_ms() + timeout_ms
+        choice = " ".join([str(expires_ms), *judges])
+        if not await self._engine.execute(0, "SET", key, choice, "NX", "PX", timeout_ms):
+            with suppress(ValueError, UnrecognizedData):
+                stored = await self._engine.execute(0, "GET", key) or b""
+                expiry, *names = stored.decode().split()
+                return request.decision(task_id, judge_list, names, min(int(expiry), expires_ms))
+        return request.decision(task_id, judge_list, judges, expires_ms)
+
+    async def _wait_for_end(self, ctx: Context, collected: _CollectedDecision) -> bool:
+        """Repeats the request until it is decided or expired. Returns False for a new list."""
+        tally, pause_s = collected.tally, REPEAT_S
+        decision = tally.decision
+        while (left_ms := decision.expires_at_ms - clock.redis_now_ms()) > 0:
+            self._sender.send(OPEN, decision.encode())
+            if await _wait(collected.decided, min(pause_s, left_ms / 1000)):
+                break
+            pause_s = min(1.5 * pause_s, REPEAT_MAX_S)
+            heard = sum(not record.missed for record in tally.records().values())
+            ctx.progress(heard, len(decision.judges), _describe(tally), unit="judges")
+            with suppress(CoordqError):  # a decision goes on while the store is away
+                await self._store_evidence(tally)
+                latest = await self._client.verdicts.trusted_list(self._group)
+                if latest.version != decision.judge_list.version and not tally.outcome:
+                    return False
+        return True
+
+    def _close(self, collected: _CollectedDecision) -> None:
+        decision_id = collected.tally.decision.id
+        if self._decisions.get(decision_id) is collected:
+            del self._decisions[decision_id]
+            self._sender.send(CLOSE, decision_id.encode())
+        if not self._decisions:
+            self._busy.clear()
+
+    async def _read(self) -> None:
+        while await self._busy.wait():
+            for sender, _, message in await read_or_pause(self._streams):
+                if collected := self._decisions.get(decision_id_of(message) or ""):
+                    collected.tally.receive(message, sender)
+                    if collected.tally.outcome:
+                        collected.decided.set()
+                    if collected.tally.all_voted:
+                        collected.all_voted.set()
+
+    async def _keep_trimming(self) -> None:
+        while await self._busy.wait():
+            await asyncio.sleep(TRIM_EVERY_S)
+            await self._streams.trim()
+
+    async def _keep_records(self) -> None:
+        while await self._busy.wait():
+            await asyncio.sleep(RECORD_EVERY_S)
+            await self._record_ended(may_wait=ENDED_MAX)
+
+    async def _record_ended(self, *, may_wait: int) -> None:
+        """Records ended decisions; the newest `may_wait` go on waiting for late votes."""
+        ended = [one for one in self._decisions.values() if one.record_at != math.inf]
+        now = clock.monotonic()
+        due = [
+            one
+            for position, one in enumerate(reversed(ended))
+            if one.tally.all_voted or one.record_at <= now or position >= may_wait
+        ]
+        for one in due:
+            self._close(one)
+            await self._store_evidence(one.tally)
+        await self._engine.run_many(record_decision(one.tally) for one in due)
+
+    async def _store_evidence(self, tally: VoteTally) -> None:
+        key = verdict_keys.judge_evidence(self._root, self._group)
+        for judge, evidence in list(tally.evidence.items()):
+            try:
+                await self._engine.execute(0, "HSET", key, judge, evidence.encode())
+            except UnrecognizedData:
+                await self._engine.execute(0, "UNLINK", key)
+                await self._engine.execute(0, "HSET", key, judge, evidence.encode())
+            await self._engine.execute(0, "EXPIRE", key, KEEP_S)
+
+    async def close(self) -> None:
+        """Records what has ended, if Redis answers soon, and stops."""
+        with suppress(CoordqError, TimeoutError):
+            async with asyncio.timeout(2):
+                await self._record_ended(may_wait=0)
+                await self._streams.trim()
+        await self._tasks.close()
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()
+
+
+def _describe(tally: VoteTally) -> str:
+    """Says what an undecided decision lacks, and what to do."""
+    decision = tally.decision
+    view = f", now in view {tally.quorum_view}" if decision.mode == "judge" else ""
+    parts = [f"{decision.quorum} of {len(decision.judges)} must agree{view}."]
+    silent = sorted(name for name, record in tally.records().items() if record.missed)
+    if silent and not tally.outcome:
+        parts.append(
+            f"Nothing came from {', '.join(silent)}: unless they are still at work, check that "
+            f"`coordq judges run` runs there, with list version {decision.judge_list.version}."
+        )
+    said = {(one.judge, one.kind): one.value for one in tally.dissent()}
+    for (judge, kind), value in sorted(said.items()):
+        shown = f" {value[:40].decode(errors='replace')}" if value else ", see its log"
+        parts.append(f"{judge} {kind}{shown}.")
+    if tally.outcome and not said:
+        parts.append(
+            "No judge answered in time. Their logs say why: an unknown task, wrong arguments, or "
+            "a handler that fails or takes longer than view_timeout."
+        )
+    return " ".join(parts)

@@ -1,0 +1,1 @@
+"""The process of a judge, and the signed list of judges: `client.judges`."""

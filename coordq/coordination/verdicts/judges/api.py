@@ -1,0 +1,292 @@
+"""`client.judges`: the signed list of judges, in the consensus store or in a file."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from coordq.base import settings
+from coordq.base.names import check_name
+from coordq.coordination.verdicts.judges.files import (
+    change_judge_list,
+    create_key,
+    read_judge_list,
+    read_key,
+)
+from coordq.coordination.verdicts.protocol.encoding import canonical_json
+from coordq.coordination.verdicts.protocol.evidence import Evidence
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.signing_key import SigningKey, check_public_key
+from coordq.engine.async_concurrency import run_in_thread
+from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_error
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.coordination.consensus.api import AsyncConsensusAPI
+
+
+class AsyncJudgesAPI:
+    """Reads and changes who may sign verdicts. It never uses the queue's Redis.
+
+    Arguments that the methods share:
+
+    key: the file with the operator's private key. Raises InvalidInput (invalid-signing-key) for
+    another.
+    group: each group has its own list.
+    file: where the list is. Default: COORDQ_JUDGES_FILE, and without that etcd.
+
+    A change returns the committed list. All but `remove` succeed again when they are repeated.
+    """
+
+    def __init__(self, consensus: AsyncConsensusAPI, namespace: str) -> None:
+        self._registry, self._namespace = consensus.internal, namespace
+        self._latest: dict[tuple[str, str], JudgeList] = {}
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus, client.namespace)
+
+    async def create_key(self, path: str | Path) -> str:
+        """Writes a private key to a new file of mode 0600, and returns its public key."""
+        return (await run_in_thread(lambda: create_key(path))).public_key
+
+    async def list(
+        self,
+        group: str = "default",
+        *,
+        file: str | Path | None = None,
+        operator_public_key: str | None = None,
+        stale: bool = False,
+    ) -> JudgeList:
+        """Returns the latest list. Raises NotFound (judge-not-found) if there is none.
+
+        operator_public_key: must have signed the list. Default: COORDQ_OPERATOR_PUBLIC_KEY.
+            Without both a file is trusted. The store is not, as any worker can write there: that
+            raises InvalidSetting, unless this client has checked or changed the list before.
+        stale: one voter of the store is enough; it returns the newest list seen so far.
+
+        Raises InvalidInput (invalid-judge-list) for a forged list, and one older than this client
+        has seen.
+        """
+        path, register = _path(file), _register(group)
+        known = self._latest.get((path, group))  # before the read, which another may overtake
+        if path:
+            found: JudgeList | None = await run_in_thread(lambda: read_judge_list(path))
+        else:
+            try:
+                found = _decode((await self._registry.get(register, stale=stale)).value)
+            except InvalidSetting as error:
+                if not is_error(error, "no-consensus-store"):
+                    raise
+                raise _no_file_or_store_error() from None
+            if stale and known and (found is None or found.version < known.version):
+                found = known
+            if found and not (known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")):
+                raise InvalidSetting(
+                    "Whoever can write to the consensus store can put a list of judges there. Set "
+                    "COORDQ_OPERATOR_PUBLIC_KEY to what `coordq judges key operator.key --show` "
+                    "prints for the operator."
+                )
+        return self._remember(path, self._check(found, group, known, operator_public_key))
+
+    async def create(
+        self,
+        *,
+        key: str | Path,
+        faults: int = 1,
+        work_bits: int = 0,
+        group: str = "default",
+        file: str | Path | None = None,
+    ) -> JudgeList:
+        """Makes an empty list. Raises Conflict if there is one with another key or other numbers.
+
+        faults: how many judges of the whole list may lie, 1 to 21. It needs 3 * faults + 1.
+        work_bits: admission costs an applicant 2**work_bits hashes on average, 0 (off) to 40.
+        """
+        operator = await run_in_thread(lambda: read_key(key))
+        new = JudgeList.create(
+            operator, namespace=self._namespace, group=group, faults=faults, work_bits=work_bits
+        )
+
+        def keep_or_create(found: JudgeList | None) -> JudgeList:
+            for name in ("operator_public_key", "faults", "work_bits"):
+                if found and getattr(found, name) != getattr(new, name):
+                    raise Conflict(
+                        f"There is a list of judges already, with {name}={getattr(found, name)}. "
+                        "Create another group."
+                    )
+            return self._check(found or new, group, None)
+
+        return await self._commit(_path(file), group, keep_or_create)
+
+    async def admit(
+        self,
+        name: str,
+        public_key: str,
+        *,
+        owner: str,
+        key: str | Path,
+        role: str = "",
+        model: str = "",
+        proof_of_work: int | None = None,
+        group: str = "default",
+        file: str | Path | None = None,
+    ) -> JudgeList:
+        """Adds a judge.
+
+        public_key: the 64 hexadecimal digits that `create_key` returned to the judge's owner.
+        owner: the person or organization that controls that key.
+        role, model: shown with each verdict, which warns if all its judges have the same.
+        proof_of_work: from `JudgeList.find_proof_of_work`, if the list has `work_bits`.
+        Raises InvalidInput (invalid-judge-list) if its name, public key or owner is taken.
+        """
+        judge = JudgeInfo(name, public_key, owner, role, model)
+        return await self._change(
+            key, group, file, lambda old, by: old.admit(judge, by, proof_of_work=proof_of_work)
+        )
+
+    async def exclude(
+        self,
+        evidence: Evidence,
+        *,
+        key: str | Path,
+        group: str = "default",
+        file: str | Path | None = None,
+    ) -> JudgeList:
+        """Excludes the judge that equivocated.
+
+        Raises InvalidInput (invalid-evidence) and Refused (too-few-judges).
+        """
+        if not isinstance(evidence, Evidence):
+            raise InvalidInput(
+                f"{evidence!r:.60} is not Evidence. Without any, use `remove`.",
+                code="invalid-evidence",
+            )
+        return await self._change(key, group, file, lambda old, by: old.exclude(evidence, by))
+
+    async def readmit(
+        self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
+    ) -> JudgeList:
+        """Reverses an exclusion; earlier evidence no longer counts.
+
+        Raises NotFound (judge-not-found).
+        """
+        return await self._change(key, group, file, lambda old, by: old.readmit(name, by))
+
+    async def remove(
+        self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
+    ) -> JudgeList:
+        """Removes a judge that leaves.
+
+        Raises NotFound (judge-not-found) and Refused (too-few-judges).
+        """
+        return await self._change(key, group, file, lambda old, by: old.remove(name, by))
+
+    async def replace_key(
+        self,
+        name: str,
+        public_key: str,
+        *,
+        key: str | Path,
+        group: str = "default",
+        file: str | Path | None = None,
+    ) -> JudgeList:
+        """Gives a judge a new public key, after it lost key or journal.
+
+        Raises NotFound (judge-not-found).
+        """
+        return await self._change(
+            key, group, file, lambda old, by: old.replace_key(name, public_key, by)
+        )
+
+    async def _change(
+        self,
+        key: str | Path,
+        group: str,
+        file: str | Path | None,
+        change: Callable[[JudgeList, SigningKey], JudgeList],
+    ) -> JudgeList:
+        path, operator = _path(file), await run_in_thread(lambda: read_key(key))
+        known = self._latest.get((path, check_name("group", group)))
+
+        def change_as_operator(found: JudgeList | None) -> JudgeList:
+            old = self._check(found, group, known)
+            old.check_operator(operator)  # also if nothing changes: the result is trusted
+            return change(old, operator)
+
+        return await self._commit(path, group, change_as_operator)
+
+    async def _commit(
+        self, path: str, group: str, change: Callable[[JudgeList | None], JudgeList]
+    ) -> JudgeList:
+        if path:
+            changed = await run_in_thread(lambda: change_judge_list(path, change))
+            return self._remember(path, changed)
+        try:
+            entry = await self._registry.update(
+                _register(group), lambda stored: change(_decode(stored)).to_json()
+            )
+        except InvalidSetting as error:
+            if not is_error(error, "no-consensus-store"):
+                raise
+            raise _no_file_or_store_error() from None
+        return self._remember(path, JudgeList.decode(canonical_json(entry.value)))
+
+    def _check(
+        self,
+        found: JudgeList | None,
+        group: str,
+        known: JudgeList | None,
+        operator_public_key: str | None = None,
+    ) -> JudgeList:
+        if found is None:
+            raise NotFound(
+                f"The group {group!r} has no list of judges. `coordq judges create` makes one.",
+                code="judge-not-found",
+            )
+        if (found.namespace, found.group) != (self._namespace, group):
+            raise InvalidInput(
+                f"The list of judges is for the group {found.group!r} in {found.namespace!r}, not "
+                f"for {group!r} in {self._namespace!r}. Name its group and namespace.",
+                code="invalid-judge-list",
+            )
+        trusted = (
+            settings.get("OPERATOR_PUBLIC_KEY")
+            if operator_public_key is None
+            else operator_public_key
+        )
+        if trusted is not None:
+            check_public_key(trusted, of="the operator")
+            found.check_signature(trusted)
+        if known:
+            found.check_follows(known)
+        return found
+
+    def _remember(self, path: str, found: JudgeList) -> JudgeList:
+        if self._latest.get((path, found.group), found).version <= found.version:
+            self._latest[path, found.group] = found
+        return found
+
+
+def _path(file: str | Path | None) -> str:
+    return str(file or settings.get("JUDGES_FILE") or "")
+
+
+def _register(group: str) -> str:
+    return f"judges/{check_name('group', group)}"
+
+
+def _decode(stored: Any) -> JudgeList | None:
+    return None if stored is None else JudgeList.decode(canonical_json(stored))
+
+
+def _no_file_or_store_error() -> InvalidSetting:
+    return InvalidSetting(
+        "The list of judges needs a file or etcd. "
+        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker.",
+        code="no-consensus-store",
+    )

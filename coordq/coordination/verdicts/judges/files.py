@@ -1,0 +1,141 @@
+"""The files of judges and their operator: private keys, and signed lists of judges."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import stat
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from coordq.base.file_reader import read_bytes
+from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.signing_key import SEED_BYTES, SigningKey
+from coordq.errors import InvalidInput, NotFound
+
+_KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
+"""It keeps a private key from being taken for a public one."""
+
+
+def create_key(path: str | Path) -> SigningKey:
+    """Writes a private key with mode 0600.
+
+    Raises InvalidInput (invalid-signing-key), also if the file exists.
+    """
+    seed = secrets.token_bytes(SEED_BYTES)
+    key = SigningKey(seed)
+    try:
+        _write(path, _KEY_PREFIX + seed.hex().encode(), mode=0o600, put=os.link)
+    except OSError as error:
+        raise InvalidInput(
+            f"No key was written to {path}: {error.strerror}. Name a new file.",
+            code="invalid-signing-key",
+        ) from error
+    return key
+
+
+def read_key(path: str | Path) -> SigningKey:
+    """Reads a private key.
+
+    Raises InvalidInput (invalid-signing-key), also if other users can access the file.
+    """
+    if _KEY_PREFIX.decode() in str(path):
+        raise InvalidInput(
+            "A private key was given in place of a path. Name its file.", code="invalid-signing-key"
+        )
+    try:
+        with Path(path).expanduser().open("rb") as file:
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            found = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
+    except OSError as error:
+        raise InvalidInput(
+            f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one.",
+            code="invalid-signing-key",
+        ) from error
+    if found is None:
+        raise InvalidInput(
+            f"{path} is not a private key. `coordq judges key` makes one.",
+            code="invalid-signing-key",
+        )
+    if mode & 0o077:
+        raise InvalidInput(
+            f"Other users have access to the key {path}. Run: chmod 600 {path}",
+            code="invalid-signing-key",
+        )
+    return SigningKey(bytes.fromhex(found[1].decode()))
+
+
+def read_judge_list(path: str | Path, operator_public_key: str | None = None) -> JudgeList:
+    """Reads a signed list, see `JudgeList.decode`.
+
+    Raises NotFound (judge-not-found) and InvalidInput (invalid-judge-list).
+    """
+    try:
+        data = read_bytes(Path(path).expanduser())
+    except FileNotFoundError as error:
+        raise NotFound(
+            f"There is no list of judges at {path}. `coordq judges create` makes one.",
+            code="judge-not-found",
+        ) from error
+    except (OSError, ValueError) as error:
+        raise InvalidInput(
+            f"The list of judges {path} cannot be read: {error}.", code="invalid-judge-list"
+        ) from error
+    return JudgeList.decode(data, operator_public_key)
+
+
+def write_judge_list(path: str | Path, judge_list: JudgeList) -> None:
+    """Replaces the file in one step, durably. Raises InvalidInput (invalid-judge-list)."""
+    try:
+        _write(path, judge_list.encode(), mode=0o644, put=os.replace)
+    except OSError as error:
+        raise _not_written(path, error) from error
+
+
+def change_judge_list(
+    path: str | Path, change: Callable[[JudgeList | None], JudgeList]
+) -> JudgeList:
+    """Reads, changes and writes a list under a lock, so that no version is written twice."""
+    import fcntl
+
+    target = Path(path).expanduser().resolve()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with Path(f"{target}.lock").open("ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            changed = change(read_judge_list(target) if target.exists() else None)
+            write_judge_list(target, changed)
+    except OSError as error:
+        raise _not_written(path, error) from error
+    return changed
+
+
+def _not_written(path: str | Path, error: OSError) -> InvalidInput:
+    return InvalidInput(
+        f"The list of judges was not written to {path}: {error.strerror}. Name another file.",
+        code="invalid-judge-list",
+    )
+
+
+def _write(path: str | Path, line: bytes, *, mode: int, put: Callable[[str, Path], None]) -> None:
+    """Writes a temporary file and puts it in place, so that a crash leaves no half file."""
+    target = Path(path).expanduser()
+    target.parent.mkdir(parents=True, exist_ok=True)
+    descriptor, temporary = tempfile.mkstemp(dir=target.parent, prefix=".coordq-")
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            os.fchmod(descriptor, mode)
+            file.write(line + b"\n")
+            file.flush()
+            os.fsync(descriptor)
+        put(temporary, target)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    folder = os.open(target.parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)

@@ -1,0 +1,337 @@
+"""A judge process: it connects the state machine of each decision to streams, handlers and disk."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import sqlite3
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.coordination.consensus.api import AsyncConsensusAPI
+from coordq.coordination.verdicts.judges.api import AsyncJudgesAPI
+from coordq.coordination.verdicts.judges.files import create_key, read_key, write_judge_list
+from coordq.coordination.verdicts.judges.handlers import JudgeHandlers
+from coordq.coordination.verdicts.judges.journal import JudgeJournal
+from coordq.coordination.verdicts.model import TIMEOUT_MAX_S
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_machine import JudgeActions, JudgeMachine
+from coordq.coordination.verdicts.protocol.messages import decision_id_of, digest_of
+from coordq.coordination.verdicts.protocol.signing_key import SigningKey
+from coordq.coordination.verdicts.stream_loops import BatchSender, read_or_pause
+from coordq.coordination.verdicts.streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import Conflict, CoordqError, InvalidInput, InvalidSetting, NotFound
+from coordq.work.handlers.agent import Agent
+from coordq.work.process.main_process import run_main
+from coordq.work.worker.executor.loader import load
+
+OPEN_MAX: Final = 10_000
+OPEN_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The limit of the arguments of all open decisions together."""
+RESULT_KEPT_MS: Final = TIMEOUT_MAX_S * 1000
+LIST_EVERY_S: Final = 5.0
+EXPIRY_MAX_MS: Final = (TIMEOUT_MAX_S + 3600) * 1000
+UNWANTED_AFTER_S: Final = 120.0
+"""A decision that no worker has asked for in this time is closed; the journal can restore it."""
+_log: Final = logging.getLogger("coordq.verdicts")
+
+
+class _OpenDecision:
+    def __init__(self, machine: JudgeMachine) -> None:
+        self.machine = machine
+        self.asked_at = clock.monotonic()
+        self.handlers = BackgroundTasks()
+        self.timer: asyncio.TimerHandle | None = None
+        self.wake_at_ms: int | None = None
+
+
+class Judge:
+    """Takes part in all decisions that name it.
+
+    Raises NotFound (judge-not-found) if its key is not listed.
+    """
+
+    def __init__(
+        self,
+        key: SigningKey,
+        judge_list: JudgeList,
+        *,
+        read_list: Callable[[], Awaitable[JudgeList]],
+        streams: JudgeStreams,
+        journal: JudgeJournal,
+        handlers: JudgeHandlers,
+    ) -> None:
+        names = [one.name for one in judge_list.judges if one.public_key == key.public_key]
+        if not names:
+            raise NotFound(
+                f"No judge of the group {judge_list.group!r} has the public key {key.public_key}. "
+                "Ask its operator to run `coordq judges admit`.",
+                code="judge-not-found",
+            )
+        self.name = names[0]
+        self._key = key
+        self._list = judge_list
+        self._read_list = read_list
+        self._list_is_old = asyncio.Event()
+        self._streams = streams
+        self._journal = journal
+        self._handlers = handlers
+        self._sender = BatchSender(streams, self.name)
+        self._open: dict[str, _OpenDecision] = {}
+        self._open_bytes = 0
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. An error of the journal ends it."""
+        await self._use_list(self._list)
+        # No message leaves before the journal has it on disk.
+        sending = self._sender.run(before_sending=self._journal.commit)
+        loops = list(map(BackgroundTasks.start_awaited, (sending, self._read(), self._maintain())))
+        try:
+            await asyncio.gather(*loops)
+        finally:
+            for loop in loops:
+                loop.cancel()
+            for decision_id in list(self._open):
+                self._close(decision_id)
+            await asyncio.wait(loops)
+
+    async def _use_list(self, judge_list: JudgeList) -> None:
+        await self._journal.save_judge_list(judge_list.encode())
+        self._list = judge_list
+        active = [judge.name for judge in judge_list.active]
+        self._streams.follow(name for name in active if name != self.name)
+        state = "ready" if self.name in active else "not asked: it is excluded or removed"
+        _log.info(
+            "judge %s is %s, with version %d of the list", self.name, state, judge_list.version
+        )
+
+    async def _maintain(self) -> None:
+        """Follows the list, and forgets the decisions that are over."""
+        while True:
+            await asyncio.sleep(0.2)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LIST_EVERY_S):
+                    await self._list_is_old.wait()
+            self._list_is_old.clear()
+            try:
+                latest = await self._read_list()
+                latest.check_follows(self._list)
+                if latest.version > self._list.version:
+                    await self._use_list(latest)
+            except CoordqError as error:
+                _log.warning("version %d of the list stays in use: %s", self._list.version, error)
+            now_ms, unwanted_at = clock.now_ms(), clock.monotonic() - UNWANTED_AFTER_S
+            for decision_id, one in list(self._open.items()):
+                if one.machine.decision.expires_at_ms <= now_ms or one.asked_at < unwanted_at:
+                    self._close(decision_id)
+            await self._journal.delete_expired(now_ms)
+
+    async def _read(self) -> None:
+        while True:
+            for sender, kind, message in await read_or_pause(self._streams):
+                try:
+                    await self._receive(sender, kind, message)
+                except CoordqError as error:
+                    _log.warning("a request is ignored: %s", error)
+                    if (error.facts.get("list_version") or 0) > self._list.version:
+                        self._list_is_old.set()
+
+    async def _receive(self, sender: str, kind: bytes, message: bytes) -> None:
+        if sender != WORKERS:
+            if one := self._open.get(decision_id_of(message) or ""):
+                self._act(one, one.machine.receive(message, sender, clock.now_ms()))
+        elif kind == OPEN:
+            await self._take_request(message)
+        elif kind == CLOSE:
+            self._close(message.decode(errors="replace"))
+
+    async def _take_request(self, message: bytes) -> None:
+        decision = Decision.decode(message, self._list)
+        if self.name not in decision.judges:
+            return
+        if decision.id not in self._open:
+            records = await self._journal.read(decision.id)
+            self._check_request(decision)  # after the read: records may be deleted during it
+            self._open[decision.id] = _OpenDecision(JudgeMachine(decision, self._key, records))
+            self._open_bytes += len(decision.arguments)
+        one = self._open[decision.id]
+        one.asked_at = clock.monotonic()
+        self._act(one, one.machine.tick(clock.now_ms()))
+
+    def _check_request(self, decision: Decision) -> None:
+        now_ms = max(clock.now_ms(), self._journal.deleted_until_ms)
+        if not now_ms < decision.expires_at_ms <= now_ms + EXPIRY_MAX_MS:
+            raise InvalidInput(
+                f"Task {decision.request_id} has expired, or does in more than a day. "
+                "If that happens often, check the clock of this machine.",
+                code="invalid-decision",
+            )
+        if len(self._open) >= OPEN_MAX or self._open_bytes >= OPEN_BYTES_MAX:
+            raise InvalidInput(
+                f"Task {decision.request_id} waits: {len(self._open)} are open.",
+                code="invalid-decision",
+            )
+
+    def _act(self, one: _OpenDecision, actions: JudgeActions) -> None:
+        decision = one.machine.decision
+        if self._open.get(decision.id) is not one:
+            return  # only one machine may speak in a decision
+        for record in actions.persist:
+            self._journal.add(decision.id, decision.expires_at_ms, record)
+        for message in actions.send:
+            self._sender.send(SIGNED, message)
+        if actions.run_task:
+            one.handlers.start(self._answer(one))
+        if actions.judge_value is not None:
+            one.handlers.start(self._judge(one, actions.judge_value))
+        self._set_timer(one, one.machine.wake_at_ms)
+
+    def _set_timer(self, one: _OpenDecision, wake_at_ms: int | None) -> None:
+        if wake_at_ms == one.wake_at_ms:
+            return
+        if one.timer is not None:
+            one.timer.cancel()
+        one.wake_at_ms, one.timer = wake_at_ms, None
+        if wake_at_ms is not None:
+            delay_s = max(1, wake_at_ms - clock.now_ms()) / 1000
+            one.timer = asyncio.get_running_loop().call_later(delay_s, self._tick, one)
+
+    def _tick(self, one: _OpenDecision) -> None:
+        one.wake_at_ms = None
+        self._act(one, one.machine.tick(clock.now_ms()))
+
+    async def _answer(self, one: _OpenDecision) -> None:
+        value = await self._handlers.answer(one.machine.decision)
+        if value is not None:
+            value = await self._first_result(one.machine.decision, None, value)
+        self._act(one, one.machine.answered(value, clock.now_ms()))
+
+    async def _judge(self, one: _OpenDecision, value: bytes) -> None:
+        accepted = await self._handlers.accepts(one.machine.decision, value)
+        if accepted is not None:
+            result = b"true" if accepted else b"false"
+            accepted = await self._first_result(one.machine.decision, value, result) == b"true"
+        self._act(one, one.machine.judged(value, bool(accepted), clock.now_ms()))
+
+    async def _first_result(self, decision: Decision, judged: bytes | None, result: bytes) -> bytes:
+        """Returns what the handler first said in any decision on this task.
+
+        A worker can open many decisions on one task; it must not get a new chance with each.
+        """
+        inputs = digest_of(digest_of(judged) + decision.arguments).hex()
+        question = f"{decision.request_id} {decision.task} {inputs}"
+        return await self._journal.first_result(question, result, clock.now_ms() + RESULT_KEPT_MS)
+
+    def _close(self, decision_id: str) -> None:
+        if one := self._open.pop(decision_id, None):
+            self._open_bytes -= len(one.machine.decision.arguments)
+            self._set_timer(one, None)
+            one.handlers.cancel()
+            for name, evidence in one.machine.tally.evidence.items():
+                # Workers store evidence too, but they could hide it.
+                _log.warning("judge %s equivocated; evidence: %s", name, evidence.encode().decode())
+
+
+REDIS_TIMEOUT_S: Final = 5.0
+"""After so long without Redis a judge logs that, and tries again."""
+DEV_JUDGES: Final = ("ann", "bob", "cy", "dee")
+
+
+@dataclass(frozen=True, slots=True)
+class JudgeSettings:
+    """The options of `coordq judges run`."""
+
+    address: RedisURL
+    targets: Sequence[str]
+    group: str = "default"
+    file: str | None = None
+    consensus: str | None = None
+    operator_public_key: str | None = None
+    journal: str | None = None
+    concurrency: int = 16
+
+
+def run_judges(settings: JudgeSettings, key_files: Sequence[Path]) -> int:
+    """Runs a judge for each key until a signal comes; returns the exit code."""
+    return run_main(_run_until_signal(settings, key_files, load(settings.targets).agents))
+
+
+async def _run_until_signal(
+    settings: JudgeSettings, key_files: Sequence[Path], agents: Sequence[Agent]
+) -> int:
+    running = BackgroundTasks.start_awaited(
+        asyncio.gather(*(_run_judge(settings, file, agents) for file in key_files))
+    )
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+    try:
+        with suppress(asyncio.CancelledError):
+            await running
+    except sqlite3.Error as error:
+        raise InvalidSetting(
+            f"The journal of the judge failed: {error}. Check the disk, and keep the file."
+        ) from error
+    return 0
+
+
+async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[Agent]) -> None:
+    key, namespace = read_key(key_file), settings.address.namespace
+    async with AsyncExitStack() as stack:
+        consensus = AsyncConsensusAPI(settings.consensus, settings.address)
+        stack.push_async_callback(consensus.close)
+        read_list = partial(
+            AsyncJudgesAPI(consensus, namespace).list,
+            settings.group,
+            file=settings.file,
+            operator_public_key=settings.operator_public_key,
+            stale=True,  # a fresh read needs the right to write
+        )
+        found = await read_list()
+        journal = stack.enter_context(closing(JudgeJournal(_journal_path(settings, key_file))))
+        known = JudgeList.decode(journal.judge_list) if journal.judge_list else found
+        older, latest = sorted((known, found), key=lambda one: one.version)
+        latest.check_follows(older)
+        # without engine/hello: a judge may run no scripts
+        engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
+        streams = JudgeStreams(await stack.enter_async_context(engine), settings.group)
+        handlers = JudgeHandlers(agents, settings.concurrency)
+        stack.push_async_callback(handlers.close)
+        judge = Judge(
+            key, latest, read_list=read_list, streams=streams, journal=journal, handlers=handlers
+        )
+        await handlers.boot()
+        await streams.check_access(judge.name)
+        await judge.run()
+
+
+def _journal_path(settings: JudgeSettings, key_file: Path) -> Path:
+    default = f"{key_file.expanduser().resolve()}.{settings.address.namespace}.{settings.group}"
+    return Path(settings.journal or f"{default}.journal").expanduser()
+
+
+def set_up_dev_judges(list_file: Path, namespace: str) -> list[Path]:
+    """Makes a list of four judges unless it exists, and returns their key files.
+
+    Raises Conflict for a list that was not made this way.
+    """
+    folder = Path(f"{list_file}.keys")
+    files = {name: folder / f"{name}.key" for name in ("operator", *DEV_JUDGES)}
+    if not list_file.exists():
+        keys = {name: read_key(at) if at.exists() else create_key(at) for name, at in files.items()}
+        judges = [JudgeInfo(name, keys[name].public_key, name, model="dev") for name in DEV_JUDGES]
+        write_judge_list(
+            list_file, JudgeList.create(keys["operator"], namespace=namespace, judges=judges)
+        )
+    elif not folder.exists():
+        raise Conflict(f"{list_file} was not made by `coordq judges dev`. Name a new file.")
+    return [files[name] for name in DEV_JUDGES]

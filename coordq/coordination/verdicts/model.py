@@ -1,0 +1,299 @@
+"""Quorums, verdicts, and the check that a verdict answers the caller's own request."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, fields
+from datetime import timedelta
+from typing import Any, Final, Literal
+
+from coordq.base.durations import parse_duration
+from coordq.base.json_fields import JSONFields, parse_object, read_json
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, whole
+from coordq.coordination.verdicts.protocol.certificate import Certificate
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.encoding import canonical_json
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.vote_tally import Dissent
+from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge
+from coordq.work.tasks import ambiguous_values
+from coordq.work.tasks.builtin_names import VERDICT
+from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
+from coordq.work.tasks.payload import dump_args
+
+HEADER: Final = "coordq-quorum"
+"""The header of a `coordq.verdict` task that names the judges' task and the quorum."""
+TIMEOUT_MAX_S: Final = 86400
+_SHORTEST_S: Final = {"timeout": 0.01, "view_timeout": 0.01, "grace": 0}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quorum:
+    """Lets 3f+1 admitted judges decide a task, of which f may lie. The result is a Verdict.
+
+    Times are seconds, at most a day. Raises InvalidOption, InvalidInput (invalid-name).
+    """
+
+    faults: int | None = None
+    """f, how many judges may be faulty. None: as the list of judges says."""
+    agree: Literal["equal", "judge"] = "equal"
+    """equal: every judge runs the task, and 2f+1 answers must be the same JSON. judge: one runs
+    it, and the others accept or reject its answer with their `@agent.judge` handler (PBFT)."""
+    group: str = "default"
+    """The name of the list of judges."""
+    timeout: float = 600
+    """Without a decision by then, the task fails with NoAgreement."""
+    view_timeout: float = 30
+    """With agree="judge": the time for the first answer and its judging, before the next judge
+    proposes one. In both modes: how long after the decision a vote counts as late, not missed."""
+    grace: float = 0
+    """How long a decided verdict waits for the other judges, so that it has their dissent."""
+
+    def __post_init__(self) -> None:
+        if self.faults is not None:
+            whole("faults", self.faults, 1)
+        if self.agree not in ("equal", "judge"):
+            raise InvalidOption(f"agree={self.agree!r}: use 'equal' or 'judge'.", option="agree")
+        check_name("group", self.group)
+        for name, shortest in _SHORTEST_S.items():
+            given = getattr(self, name)
+            seconds = given.total_seconds() if isinstance(given, timedelta) else given
+            if not is_number(seconds, shortest, TIMEOUT_MAX_S):
+                raise InvalidOption(
+                    f"{name}={given!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}.",
+                    code="invalid-time",
+                    option=name,
+                )
+            object.__setattr__(self, name, seconds)
+
+    def as_task(self, name: str, /, **options: Any) -> tuple[str, dict[str, Any]]:
+        """Returns the name and the options of a task that asks this quorum for a verdict.
+
+        Use them for flow steps, schedules and `ctx.spawn`, with the arguments of the judges' task:
+
+            name, options = Quorum().as_task("review", priority="high")
+            flow.task(name, {"patch": "fix-7"}, key="review", **options)
+
+        Args:
+            name: The task that the judges run.
+            **options: Options of `coordq.TaskOptions`, except `role` and `capabilities`.
+
+        Raises:
+            InvalidInput: The name or an option is invalid.
+
+        """
+        check_name("task", name)
+        checked = DEFAULTS.merge(**{key: options[key] for key in options.keys() & NAMES})
+        if checked.role or checked.capabilities:
+            raise InvalidOption(
+                "role and capabilities choose a worker, but a task with a quorum is run by judges: "
+                "choose them with the quorum's group.",
+                option="quorum",
+            )
+        options["headers"] = {**(checked.headers or {}), **write_header(name, self)}
+        if checked.unique is not None:  # verdicts on different tasks are no duplicates
+            options["unique"] = unique_digest(name, checked.unique)
+        return VERDICT, options
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the fields, as the header of a task holds them."""
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, given: object) -> Quorum:
+        """Reads the fields of a quorum; times may be texts such as "30s". Raises InvalidInput."""
+        names = [field.name for field in fields(cls)]
+        if not isinstance(given, Mapping) or not set(given) <= set(names):
+            raise InvalidOption(
+                f"quorum={given!r:.80}: give a coordq.Quorum, or a mapping with some of "
+                f"{', '.join(names)}.",
+                option="quorum",
+            )
+        values = dict(given)
+        for name in _SHORTEST_S:
+            text = values.get(name)
+            if isinstance(text, str) and (seconds := parse_duration(text)) is not None:
+                values[name] = seconds
+        return cls(**values)
+
+
+def write_header(task: str, quorum: Quorum) -> dict[str, str]:
+    """Returns the header that asks for a verdict on a task."""
+    return {HEADER: json.dumps({"task": task, **quorum.to_json()}, separators=(",", ":"))}
+
+
+def read_header(headers: Mapping[str, str]) -> tuple[str, Quorum]:
+    """Returns the judges' task and the quorum. Raises InvalidInput."""
+    values = parse_object(headers.get(HEADER, ""))
+    if "task" not in values:
+        raise InvalidOption(
+            "This task asks for no verdict: enqueue it with client.verdicts.enqueue.",
+            option="quorum",
+        )
+    return check_name("task", values.pop("task")), Quorum.from_json(values)
+
+
+JSON_BYTES_MAX: Final = 200 * 1024
+"""The limit of arguments and of an answer: the result holds both, and the answer twice."""
+DISSENT_BYTES_MAX: Final = 64 * 1024
+DISSENTS_MAX: Final = 256
+_LEVELS_AROUND: Final = 20
+"""The nesting that is left for the verdict around an answer, and for flows that pass it on."""
+
+
+@dataclass(frozen=True, slots=True)
+class DissentView(JSONFields):
+    """What a judge said against a verdict. It is never held against the judge."""
+
+    judge: str
+    kind: str
+    """answered: it gave another answer. rejected: it refused a proposal. failed: it had none."""
+    view: int
+    value: Any
+    """What it answered or rejected; None if that is not JSON, or after 64 KiB of such values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict(JSONFields):
+    """What a quorum of judges has signed. All but `dissent` comes from the certificate."""
+
+    id: str
+    """The id of the task."""
+    task: str
+    value: Any
+    view: int
+    """How many primaries failed before; always 0 for equal answers."""
+    judges: tuple[JudgeInfo, ...]
+    """The judges that were asked, with role, owner and model."""
+    signers: tuple[str, ...]
+    dissent: tuple[DissentView, ...]
+    """As the collecting worker reports it."""
+    warnings: tuple[str, ...]
+    """A sentence for a role or model that all judges share: they may all be wrong alike."""
+    certificate: Certificate
+
+    @classmethod
+    def of(cls, certificate: Certificate, dissent: tuple[DissentView, ...]) -> Verdict:
+        """Returns the verdict of a valid certificate that has a value."""
+        decision = certificate.decision
+        return cls(
+            id=decision.request_id,
+            task=decision.task,
+            value=read_json(certificate.value or b""),
+            view=certificate.view,
+            judges=decision.judge_infos,
+            signers=certificate.signers,
+            dissent=dissent,
+            warnings=decision.warnings,
+            certificate=certificate,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class VerdictRequest:
+    """What a caller has asked for."""
+
+    task: str
+    arguments: bytes | None
+    """Canonical JSON. None: not known, because they are results of other steps of a flow."""
+    quorum: Quorum
+
+    @classmethod
+    def of(cls, headers: Mapping[str, str], args: Mapping[str, Any] | None) -> VerdictRequest:
+        """Reads the headers and arguments of a task. Raises InvalidOption, PayloadTooLarge."""
+        task, quorum = read_header(headers)
+        if args is None:
+            return cls(task, None, quorum)
+        if readings := headers.get(ambiguous_values.HEADER):
+            args = {**args, ambiguous_values.HEADER: readings}  # they change what a handler gets
+        arguments = canonical_json(args)
+        if len(arguments) > JSON_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"The arguments of {task!r} have {len(arguments):,} bytes, and judges take at most "
+                f"{JSON_BYTES_MAX:,}. Pass a reference and a hash."
+            )
+        return cls(task, arguments, quorum)
+
+    def decision(
+        self, task_id: str, judge_list: JudgeList, judges: Iterable[str], expires_at_ms: int
+    ) -> Decision:
+        """Returns the question to the chosen judges. Raises InvalidInput (invalid-decision)."""
+        return Decision(
+            judge_list,
+            request_id=task_id,
+            task=self.task,
+            arguments=self.arguments or b"",
+            mode=self.quorum.agree,
+            judges=tuple(judges),
+            view_timeout_ms=round(self.quorum.view_timeout * 1000),
+            expires_at_ms=expires_at_ms,
+        )
+
+    def verify(self, result: Any, task_id: str | None, judge_list: JudgeList) -> Verdict:
+        """Returns the verdict in a result that anybody may have written.
+
+        task_id: None accepts the verdict of any task with this request. Raises InvalidInput
+        (invalid-certificate).
+        """
+        try:
+            encoded = canonical_json(result["certificate"])
+        except (TypeError, KeyError, ValueError):
+            raise InvalidInput(
+                f"The result of {self.task!r} has no certificate: no judges decided it. "
+                "Do not act on it.",
+                code="invalid-certificate",
+            ) from None
+        certificate = Certificate.decode(encoded, judge_list)
+        certificate.verify(judge_list)
+        decision = certificate.decision
+        for matches, problem in (
+            (decision.task == self.task, "is for another task"),
+            (self.arguments in (None, decision.arguments), "is for other arguments"),
+            (task_id in (None, decision.request_id), "is for another task id"),
+            (decision.mode == self.quorum.agree, "is for another mode of agreement"),
+            (decision.faults >= (self.quorum.faults or judge_list.faults), "has too few judges"),
+            (is_answer(certificate.value), "has no answer"),
+        ):
+            if not matches:
+                raise InvalidInput(
+                    f"The certificate in the result of {self.task!r} {problem}. Do not act on it.",
+                    code="invalid-certificate",
+                )
+        return Verdict.of(certificate, read_dissent(result.get("dissent")))
+
+
+def is_answer(value: bytes | None) -> bool:
+    """Whether bytes are canonical JSON that the result of a task can hold."""
+    if value is None or len(value) > JSON_BYTES_MAX:
+        return False
+    try:
+        parsed = nested = read_json(value)
+        for _ in range(_LEVELS_AROUND):
+            nested = [nested]
+        dump_args("verdict", {"value": nested})
+        return canonical_json(parsed) == value
+    except ValueError:
+        return False
+
+
+def to_dissent_views(dissent: tuple[Dissent, ...]) -> tuple[DissentView, ...]:
+    """Returns dissent in a bounded form, so that no liar can make a verdict impossible to store."""
+    room, views = DISSENT_BYTES_MAX, []
+    for one in dissent[:DISSENTS_MAX]:
+        value = None
+        if one.value is not None and len(one.value) <= room and is_answer(one.value):
+            value, room = read_json(one.value), room - len(one.value)
+        views.append(DissentView(one.judge, one.kind, one.view, value))
+    return tuple(views)
+
+
+def read_dissent(stored: Any) -> tuple[DissentView, ...]:
+    """Reads dissent from JSON, without the entries that are damaged."""
+    return tuple(
+        DissentView(one["judge"], one["kind"], one["view"], one.get("value"))
+        for one in (stored if isinstance(stored, list) else ())
+        if isinstance(one, dict)
+        and [type(one.get(name)) for name in ("judge", "kind", "view")] == [str, str, int]
+    )

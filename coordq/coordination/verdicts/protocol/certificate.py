@@ -1,0 +1,119 @@
+"""The proof of a verdict, which anybody with the list of judges can check offline."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.encoding import (
+    canonical_json,
+    exact_fields,
+    from_base64,
+    read_document,
+    to_base64,
+)
+from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.messages import SignedVote, VoteMessage, digest_of
+from coordq.errors import InvalidInput, InvalidSetting, is_error
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """A decision, its value, and the votes of a quorum for that value."""
+
+    decision: Decision
+    value: bytes | None
+    """JSON. None: the judges certify that they agree on no answer."""
+    votes: tuple[SignedVote, ...]
+
+    @property
+    def view(self) -> int:
+        """The view that decided; 0 if the first primary succeeded."""
+        return self.votes[0].view
+
+    @property
+    def signers(self) -> tuple[str, ...]:
+        """The names of the judges whose votes it has."""
+        positions = {vote.judge for vote in self.votes}
+        return tuple(name for at, name in enumerate(self.decision.judges) if at in positions)
+
+    def verify(self, judge_list: JudgeList) -> None:
+        """Checks it offline. Raises InvalidInput (invalid-certificate).
+
+        judge_list: a list that you trust, of the version of the decision or a later one. With a
+            later one, at most f signers may have left or been excluded: their keys prove nothing.
+
+        Check yourself that `decision` has the task, arguments and request id that you expect.
+        """
+        decision = self.decision
+        try:
+            if decision.judge_list is not judge_list:
+                decision.judge_list.check_signature(judge_list.operator_public_key)
+            judge_list.check_follows(decision.judge_list)
+        except InvalidInput as error:
+            if not is_error(error, "invalid-judge-list"):
+                raise
+            raise InvalidInput(
+                f"The certificate is for another list. {error}", code="invalid-certificate"
+            ) from error
+        keys = {judge.public_key for judge in judge_list.active}
+        gone = {judge.name for judge in decision.judge_infos if judge.public_key not in keys}
+        if not self.votes or not decision.is_quorum(
+            self.votes, decision.final_phase, self.view, digest_of(self.value)
+        ):
+            problem = f"it lacks the votes of {decision.quorum} different judges for its value"
+        elif not all(map(decision.is_authentic, self.votes)):
+            problem = "a signature is forged, or was made for another decision"
+        elif len(gone.intersection(self.signers)) > decision.faults:
+            problem = (
+                f"more than {decision.faults} of its signers have left or been excluded since "
+                f"version {decision.judge_list.version} of the list"
+            )
+        else:
+            return
+        raise InvalidInput(
+            f"The certificate is invalid: {problem}. Do not act on it.", code="invalid-certificate"
+        )
+
+    def to_message(self) -> bytes:
+        """Returns the message from which a judge that lags learns the verdict."""
+        return VoteMessage(self.decision.id, self.votes[0], self.votes[1:], self.value).encode()
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "judge_list": self.decision.judge_list.to_json(),
+            "decision": self.decision.to_json(),
+            "message": to_base64(self.to_message()),
+        }
+
+    def encode(self) -> bytes:
+        """Returns it as JSON, for a file. It contains the arguments and the value."""
+        return canonical_json(self.to_json())
+
+    @classmethod
+    def decode(cls, data: bytes, known: JudgeList | None = None) -> Certificate:
+        """Reads what `encode` wrote, without verifying it.
+
+        known: a list that is not decoded and checked again if it is that of the certificate.
+        Raises InvalidInput (invalid-certificate).
+        """
+        try:
+            fields = exact_fields(read_document(data), judge_list=dict, decision=dict, message=str)
+            listed = canonical_json(fields["judge_list"])
+            judge_list = known if known and known.encode() == listed else JudgeList.decode(listed)
+            decision = Decision.decode(canonical_json(fields["decision"]), judge_list)
+            message = VoteMessage.decode(from_base64(fields["message"]))
+        except InvalidSetting:
+            raise
+        except ValueError as error:
+            raise InvalidInput(
+                f"The certificate cannot be read: {str(error).rstrip('.')}. Do not act on it.",
+                code="invalid-certificate",
+            ) from error
+        if message.decision_id != decision.id:
+            raise InvalidInput(
+                "The certificate has the votes of another decision. Do not act on it.",
+                code="invalid-certificate",
+            )
+        return cls(decision, message.value, (message.vote, *message.proof))

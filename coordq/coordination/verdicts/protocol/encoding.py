@@ -1,0 +1,45 @@
+"""JSON with one spelling for each value, and strict reading of what a liar may have written."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+
+VALUE_BYTES_MAX: Final = 1024 * 1024
+"""The limit of the arguments of a task, and of an answer."""
+DOCUMENT_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
+
+
+def canonical_json(value: Any) -> bytes:
+    """Returns ASCII JSON with sorted keys and no spaces. Raises ValueError or TypeError."""
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+
+def read_document(data: bytes) -> Any:
+    """Parses JSON of a bounded size. Raises ValueError."""
+    if len(data) > DOCUMENT_BYTES_MAX:
+        raise ValueError(f"it has more than {DOCUMENT_BYTES_MAX:,} bytes")
+    return read_json(data)
+
+
+def exact_fields(document: Any, /, **types: type) -> dict[str, Any]:
+    """Returns a copy of an object that has just these fields and types. Raises ValueError."""
+    if not isinstance(document, dict) or document.keys() != types.keys():
+        raise ValueError(f"expected an object with the fields {', '.join(types)}")
+    for name, kind in types.items():
+        if type(document[name]) is not kind:
+            raise ValueError(f"{name} is not of the type {kind.__name__}")
+    return dict(document)
+
+
+def to_base64(data: bytes) -> str:
+    """Returns bytes as text for JSON."""
+    return base64.b64encode(data).decode()
+
+
+def from_base64(text: str) -> bytes:
+    """Reads what `to_base64` wrote. Raises ValueError."""
+    return base64.b64decode(text, validate=True)

@@ -1,0 +1,95 @@
+"""The proof that a judge equivocated: two votes with its signature that contradict each other."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from coordq.coordination.verdicts.protocol.encoding import (
+    canonical_json,
+    exact_fields,
+    from_base64,
+    read_document,
+    to_base64,
+)
+from coordq.coordination.verdicts.protocol.messages import SignedVote, vote_context
+from coordq.errors import InvalidInput
+
+
+class JudgeKeysProtocol(Protocol):
+    """What evidence is checked against: a JudgeList."""
+
+    @property
+    def namespace(self) -> str: ...
+
+    @property
+    def group(self) -> str: ...
+
+    def public_key_of(self, name: str) -> str | None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """Two votes that no honest judge signs. It contains neither arguments nor answers."""
+
+    judge: str
+    list_version: int
+    decision_id: str
+    first: SignedVote
+    second: SignedVote
+
+    def verify(self, judge_list: JudgeKeysProtocol) -> None:
+        """Checks it offline against a list that you trust.
+
+        Raises InvalidInput (invalid-evidence).
+        """
+        key = judge_list.public_key_of(self.judge)
+        context = vote_context(
+            judge_list.namespace, judge_list.group, self.list_version, self.decision_id
+        )
+        if key is None:
+            problem = "that judge is not on the list"
+        elif not self.first.contradicts(self.second):
+            problem = "its two votes do not contradict each other"
+        elif not all(vote.is_signed_by(context, key) for vote in (self.first, self.second)):
+            problem = f"that judge did not sign both votes in the group {judge_list.group!r}"
+        else:
+            return
+        raise InvalidInput(
+            f"The evidence against {self.judge!r:.110} proves nothing: {problem}. "
+            "Do not act on it.",
+            code="invalid-evidence",
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "judge": self.judge,
+            "list_version": self.list_version,
+            "decision_id": self.decision_id,
+            "first": to_base64(self.first.encode()),
+            "second": to_base64(self.second.encode()),
+        }
+
+    def encode(self) -> bytes:
+        """Returns it as JSON, for a file."""
+        return canonical_json(self.to_json())
+
+    @classmethod
+    def decode(cls, data: bytes) -> Evidence:
+        """Reads what `encode` wrote, without verifying it.
+
+        Raises InvalidInput (invalid-evidence).
+        """
+        try:
+            document = read_document(data)
+            fields = exact_fields(
+                document, judge=str, list_version=int, decision_id=str, first=str, second=str
+            )
+            for name in ("first", "second"):
+                fields[name] = SignedVote.decode(from_base64(fields[name]))
+        except ValueError as error:
+            raise InvalidInput(
+                f"The evidence cannot be read: {error}. Give what `Evidence.encode` wrote.",
+                code="invalid-evidence",
+            ) from error
+        return cls(**fields)

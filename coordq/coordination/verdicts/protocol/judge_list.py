@@ -1,0 +1,347 @@
+"""The judges that an operator admitted. Each change makes a new version with a new signature.
+
+Hashcash (Back, 2002) as an optional price of admission to a list of judges.
+
+A proof costs 2**bits SHA-256 hashes on average, and one to check. It is valid for one key in one
+group of one operator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cached_property
+from hashlib import sha256
+from itertools import count
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_whole, whole
+from coordq.coordination.verdicts.protocol.encoding import (
+    canonical_json,
+    exact_fields,
+    read_document,
+)
+from coordq.coordination.verdicts.protocol.evidence import Evidence
+from coordq.coordination.verdicts.protocol.messages import JUDGES_MAX
+from coordq.coordination.verdicts.protocol.signing_key import (
+    SigningKey,
+    check_public_key,
+    is_signed_by,
+)
+from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, NotFound, Refused, is_error
+
+FAULTS_MAX: Final = (JUDGES_MAX - 1) // 3
+LISTED_MAX: Final = 256
+_TEXT_MAX: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class JudgeInfo(JSONFields):
+    """One judge. Owner, role and model are what the operator states; nothing can check them."""
+
+    name: str
+    public_key: str
+    owner: str
+    """The person or organization that controls the key."""
+    role: str = ""
+    model: str = ""
+    excluded: bool = False
+    since_version: int = 1
+    """The version of the list that admitted or readmitted it; older evidence does not count."""
+
+    def __post_init__(self) -> None:
+        check_name("judge", self.name)
+        check_public_key(self.public_key, of=f"the judge {self.name!r}")
+        for option, least in (("owner", 1), ("role", 0), ("model", 0)):
+            text = getattr(self, option)
+            is_plain = isinstance(text, str) and text.isprintable() and text == text.strip()
+            if not is_plain or not least <= len(text) <= _TEXT_MAX:
+                raise InvalidOption(
+                    f"{option}={text!r:.60} of the judge {self.name!r}: use {least} to "
+                    f"{_TEXT_MAX} printable characters, without spaces at the ends."
+                )
+
+
+@dataclass(frozen=True)
+class JudgeList(JSONFields):
+    """One version of the list of a group. `create` and `decode` make one."""
+
+    namespace: str
+    group: str
+    version: int
+    faults: int
+    """How many judges of the whole list may lie. No decision has fewer than 3 * faults + 1."""
+    work_bits: int
+    """Admission needs a proof of work of 2**work_bits hashes; 0 for none."""
+    judges: tuple[JudgeInfo, ...]
+    operator_public_key: str
+    """The public key that signs all versions."""
+    signature: str = ""
+
+    def __post_init__(self) -> None:
+        check_name("namespace", self.namespace)
+        check_name("group", self.group)
+        whole("version", self.version, 1, 2**53)
+        whole("faults", self.faults, 1, FAULTS_MAX)
+        whole("work_bits", self.work_bits, 0, WORK_BITS_MAX)
+        check_public_key(self.operator_public_key, of="the operator")
+        if len(self.judges) > LISTED_MAX:
+            raise InvalidInput(
+                f"A list has at most {LISTED_MAX} judges. Remove one first.",
+                code="invalid-judge-list",
+            )
+        seen = {("public_key", self.operator_public_key): "the operator"}
+        for judge in self.judges:
+            for field in ("name", "public_key", "owner"):
+                entry = field, getattr(judge, field).casefold()
+                if entry in seen:
+                    raise InvalidInput(
+                        f"The judge {judge.name!r} has the same {field.replace('_', ' ')} as "
+                        f"{seen[entry]}. Give each judge its own name, key and owner.",
+                        code="invalid-judge-list",
+                    )
+                seen[entry] = f"the judge {judge.name!r}"
+
+    @classmethod
+    def create(
+        cls,
+        operator: SigningKey,
+        *,
+        namespace: str,
+        group: str = "default",
+        faults: int = 1,
+        work_bits: int = 0,
+        judges: Iterable[JudgeInfo] = (),
+    ) -> JudgeList:
+        """Returns version 1. It decides nothing until it has 3 * faults + 1 judges."""
+        first = cls(namespace, group, 1, faults, work_bits, tuple(judges), operator.public_key)
+        return replace(first, signature=operator.sign(first.statement).hex())
+
+    @cached_property
+    def statement(self) -> bytes:
+        """What the operator signs."""
+        return canonical_json(["coordq judge list 1", self.to_json() | {"signature": ""}])
+
+    @cached_property
+    def digest(self) -> str:
+        """The SHA-256 of all that is signed."""
+        return sha256(self.statement).hexdigest()
+
+    @cached_property
+    def active(self) -> tuple[JudgeInfo, ...]:
+        """The judges that are not excluded."""
+        return tuple(judge for judge in self.judges if not judge.excluded)
+
+    def get(self, name: str) -> JudgeInfo | None:
+        """Returns a judge, also an excluded one; None if it is not listed."""
+        return next((judge for judge in self.judges if judge.name == name), None)
+
+    def public_key_of(self, name: str) -> str | None:
+        judge = self.get(name)
+        return judge.public_key if judge else None
+
+    def admit(
+        self, judge: JudgeInfo, operator: SigningKey, *, proof_of_work: int | None = None
+    ) -> JudgeList:
+        """Returns the list with this judge; the same list if it is there already.
+
+        Raises InvalidInput (invalid-judge-list) for a name, key or owner that is taken, and
+        InvalidOption if the list wants a proof of work and this is none.
+        """
+        known = self.get(judge.name)
+        if known and known == replace(judge, since_version=known.since_version):
+            return self
+        challenge = self._challenge(judge.public_key)
+        if self.work_bits and not is_proof(challenge, self.work_bits, proof_of_work):
+            raise InvalidOption(
+                f"The judge {judge.name!r} has no valid proof of work. Its owner finds one with "
+                f"`JudgeList.find_proof_of_work`, in about {2**self.work_bits:,} hashes."
+            )
+        return self._next([*self.judges, replace(judge, since_version=self.version + 1)], operator)
+
+    def find_proof_of_work(self, public_key: str) -> int:
+        """Computes the proof that `admit` wants for a key: 2**work_bits hashes on average."""
+        check_public_key(public_key, of="the judge")
+        return find_proof(self._challenge(public_key), self.work_bits)
+
+    def exclude(self, evidence: Evidence, operator: SigningKey) -> JudgeList:
+        """Returns the list with the accused judge excluded; the same list if it is already.
+
+        Raises InvalidInput (invalid-evidence), also if it is older than the judge's admission, and
+        Refused (too-few-judges).
+        """
+        evidence.verify(self)
+        judge = self._require(evidence.judge)
+        if judge.excluded:
+            return self
+        if not judge.since_version <= evidence.list_version <= self.version:
+            raise InvalidInput(
+                f"The evidence against {judge.name!r} is from version {evidence.list_version} of "
+                f"the list. Only evidence since its last admission counts: versions "
+                f"{judge.since_version} to {self.version}.",
+                code="invalid-evidence",
+            )
+        self._check_enough_without(judge)
+        return self._replacing(replace(judge, excluded=True), operator)
+
+    def readmit(self, name: str, operator: SigningKey) -> JudgeList:
+        """Returns the list with an exclusion reversed. Raises NotFound (judge-not-found)."""
+        judge = self._require(name)
+        if not judge.excluded:
+            return self
+        readmitted = replace(judge, excluded=False, since_version=self.version + 1)
+        return self._replacing(readmitted, operator)
+
+    def remove(self, name: str, operator: SigningKey) -> JudgeList:
+        """Returns the list without a judge that leaves.
+
+        Raises NotFound (judge-not-found) and Refused (too-few-judges).
+        """
+        judge = self._require(name)
+        if not judge.excluded and len(self.active) > 3 * self.faults:  # else it is still being made
+            self._check_enough_without(judge)
+        return self._next([other for other in self.judges if other is not judge], operator)
+
+    def replace_key(self, name: str, public_key: str, operator: SigningKey) -> JudgeList:
+        """Returns the list with a judge's new key; an exclusion stays.
+
+        Raises NotFound (judge-not-found).
+        """
+        judge = self._require(name)
+        if judge.public_key == public_key:
+            return self
+        return self._replacing(replace(judge, public_key=public_key), operator)
+
+    def check_follows(self, known: JudgeList) -> None:
+        """Raises InvalidInput unless this is the list `known`, or a later version of it."""
+        if (self.namespace, self.group) != (known.namespace, known.group):
+            problem = f"is not that of the group {known.group!r} in {known.namespace!r}"
+        elif self.operator_public_key != known.operator_public_key:
+            problem = "is signed by another operator"
+        elif self.version < known.version:
+            problem = f"is older than version {known.version}"
+        elif self.version == known.version and self.digest != known.digest:
+            problem = "differs from another list with that version"
+        else:
+            return
+        raise InvalidInput(
+            f"Version {self.version} of the list of judges {problem}. "
+            "Get the latest list from its operator.",
+            code="invalid-judge-list",
+        )
+
+    def check_signature(self, operator_public_key: str | None = None) -> None:
+        """Raises InvalidInput unless it is signed by this key; None: by the key it names."""
+        if operator_public_key not in (None, self.operator_public_key):
+            problem = f"is signed by another operator, {self.operator_public_key}"
+        elif not is_signed_by(
+            self.operator_public_key, self.statement, bytes.fromhex(self.signature)
+        ):
+            problem = "was changed after it was signed"
+        else:
+            return
+        raise InvalidInput(
+            f"The list of judges {problem}. Get it again from your operator.",
+            code="invalid-judge-list",
+        )
+
+    def encode(self) -> bytes:
+        """Returns it as JSON, for a file or a register."""
+        return canonical_json(self.to_json())
+
+    @classmethod
+    def decode(cls, data: bytes, operator_public_key: str | None = None) -> JudgeList:
+        """Reads a list and checks its signature. Raises InvalidInput (invalid-judge-list).
+
+        operator_public_key: must have signed the list. Without it you trust the source of
+            `data`, because anybody can sign a list with a key of their own.
+        """
+        if operator_public_key is not None:
+            check_public_key(operator_public_key, of="the operator")
+        try:
+            judge_list = cls(**_list_fields(read_document(data)))
+            judge_list.check_signature(operator_public_key)
+        except ValueError as error:
+            if is_error(error, "invalid-judge-list", InvalidSetting):
+                raise
+            raise InvalidInput(
+                f"The list of judges cannot be read: {str(error).rstrip('.')}. "
+                "Get it again from your operator.",
+                code="invalid-judge-list",
+            ) from error
+        return judge_list
+
+    def _challenge(self, public_key: str) -> bytes:
+        parts = [
+            "coordq admission 1",
+            self.operator_public_key,
+            self.namespace,
+            self.group,
+            public_key,
+        ]
+        return sha256(canonical_json(parts)).digest()
+
+    def _require(self, name: str) -> JudgeInfo:
+        judge = self.get(name)
+        if judge is None:
+            raise NotFound(
+                f"The group {self.group!r} has no judge {name!r:.110}. See `coordq judges list`.",
+                code="judge-not-found",
+                name=name,
+            )
+        return judge
+
+    def _check_enough_without(self, judge: JudgeInfo) -> None:
+        left, needed = len(self.active) - 1, 3 * self.faults + 1
+        if left < needed:
+            raise Refused(
+                f"Without {judge.name!r} the group {self.group!r} would have {left} judges, and "
+                f"it needs {needed}. Admit another judge first.",
+                code="too-few-judges",
+            )
+
+    def _replacing(self, judge: JudgeInfo, operator: SigningKey) -> JudgeList:
+        judges = [judge if other.name == judge.name else other for other in self.judges]
+        return self._next(judges, operator)
+
+    def check_operator(self, operator: SigningKey) -> None:
+        """Raises InvalidInput (invalid-signing-key) unless this key may change the list."""
+        if operator.public_key != self.operator_public_key:
+            raise InvalidInput(
+                f"Only the operator {self.operator_public_key} changes this list. Give the key "
+                "that created it.",
+                code="invalid-signing-key",
+            )
+
+    def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
+        self.check_operator(operator)
+        changed = replace(self, version=self.version + 1, judges=tuple(judges))
+        return replace(changed, signature=operator.sign(changed.statement).hex())
+
+
+def _list_fields(document: Any) -> dict[str, Any]:
+    texts = dict.fromkeys(("namespace", "group", "operator_public_key", "signature"), str)
+    fields = exact_fields(document, **texts, version=int, faults=int, work_bits=int, judges=list)
+    texts = dict.fromkeys(("name", "public_key", "owner", "role", "model"), str)
+    judges = (
+        JudgeInfo(**exact_fields(judge, **texts, excluded=bool, since_version=int))
+        for judge in fields["judges"][: LISTED_MAX + 1]  # one too many is enough to refuse it
+    )
+    return fields | {"judges": tuple(judges)}
+
+
+WORK_BITS_MAX: Final = 40
+
+
+def is_proof(challenge: bytes, bits: int, proof: object) -> bool:
+    """Whether the hash of the challenge and the number `proof` starts with `bits` zero bits."""
+    if not is_whole(proof, 0, 2**64 - 1):
+        return False
+    return int.from_bytes(sha256(challenge + proof.to_bytes(8)).digest()) >> (256 - bits) == 0
+
+
+def find_proof(challenge: bytes, bits: int) -> int:
+    """Returns the smallest proof, which is also the number of hashes that failed."""
+    return next(proof for proof in count() if is_proof(challenge, bits, proof))

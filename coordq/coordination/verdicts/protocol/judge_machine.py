@@ -1,0 +1,311 @@
+"""What one honest judge does in one decision, as a state machine without I/O.
+
+The mode "judge" is one instance of PBFT (Castro and Liskov, 1999). Its view change is that of IBFT
+(Moniz, 2020): a proposal carries a quorum of view changes and one proof, not one for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.encoding import VALUE_BYTES_MAX
+from coordq.coordination.verdicts.protocol.messages import (
+    NEVER,
+    NO_VALUE,
+    Phase,
+    SignedVote,
+    VoteMessage,
+    digest_of,
+)
+from coordq.coordination.verdicts.protocol.signing_key import SigningKey
+from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
+from coordq.errors import InvalidInput, UnrecognizedData
+
+_RESEND_MS_MIN: Final = 100
+_RESEND_MS_FIRST_MAX: Final = 1000
+_RESEND_MS_MAX: Final = 8000
+_DOUBLINGS_MAX: Final = 40
+
+
+@dataclass(slots=True)
+class JudgeActions:
+    """What the caller has to do after an event."""
+
+    persist: list[bytes] = field(default_factory=list)
+    """Records for the journal. They must be on disk before this or any later `send`."""
+    send: list[bytes] = field(default_factory=list)
+    """Messages for the other judges and the requester."""
+    run_task: bool = False
+    """Run the task, and call `answered`."""
+    judge_value: bytes | None = None
+    """Judge this answer of another judge, and call `judged`."""
+
+
+class JudgeMachine:
+    """One judge in one decision. `tick` starts it; all times are Unix times in milliseconds.
+
+    journal: all that `JudgeActions.persist` named for this decision before a restart, in order.
+
+    Raises InvalidInput (invalid-signing-key) if the key is not one of the decision's, and
+    UnrecognizedData for a damaged journal: a judge that does not know what it signed must stay
+    silent.
+    """
+
+    def __init__(self, decision: Decision, key: SigningKey, journal: Iterable[bytes] = ()) -> None:
+        keys = [judge.public_key for judge in decision.judge_infos]
+        if key.public_key not in keys:
+            raise InvalidInput(
+                f"No judge of this decision has the public key {key.public_key}.",
+                code="invalid-signing-key",
+            )
+        self.decision = decision
+        self.tally = VoteTally(decision)
+        self.view = 0
+        self._key = key
+        self._position = keys.index(key.public_key)
+        self._signed: dict[Phase, VoteMessage] = {}
+        """Its messages in the present view, by slot. It never signs for an earlier view."""
+        self._prepared: VoteMessage | None = None
+        """Its latest COMMIT, with the value and the PREPARE votes that allowed it."""
+        self._view_changes: dict[int, VoteMessage] = {}
+        """The latest proven view change of each judge to a view in which this one is primary."""
+        self._task: Literal["not-started", "running", "done"] = "not-started"
+        self._answer: bytes | None = None
+        self._accepts: dict[bytes, bool | None] = {NO_VALUE: True}
+        """Its judgements by digest; None while the handler runs."""
+        self._view_ends_ms: int | None = None
+        self._resend_at_ms = 0
+        self._resends = 0
+        self._expired = False
+        self._actions = JudgeActions()
+        for record in journal:
+            self._restore(record)
+
+    @property
+    def outcome(self) -> Literal["decided", "no-agreement", "expired"] | None:
+        """None until the decision has ended for this judge."""
+        return self.tally.outcome or ("expired" if self._expired else None)
+
+    @property
+    def wake_at_ms(self) -> int | None:
+        """When to call `tick`; None after the end."""
+        if self.outcome:
+            return None
+        wake_ms = min(self._resend_at_ms, self.decision.expires_at_ms)
+        return wake_ms if self._view_ends_ms is None else min(wake_ms, self._view_ends_ms)
+
+    def tick(self, now_ms: int) -> JudgeActions:
+        """Handles time-outs. After the end it repeats the result: for a repeated request."""
+        return self._step(now_ms, had_ended=bool(self.outcome))
+
+    def receive(self, data: bytes, sender: str | None, now_ms: int) -> JudgeActions:
+        """Handles any bytes from the network. After the end it checks no more signatures."""
+        if self.outcome:
+            is_due = now_ms >= self._resend_at_ms and _is_from_undecided_judge(data)
+            return self.tick(now_ms) if is_due else JudgeActions()
+        message = self.tally.receive(data, sender)
+        if message:
+            self._collect_view_change(message)
+        return self._step(now_ms, had_ended=False)
+
+    def answered(self, value: bytes | None, now_ms: int) -> JudgeActions:
+        """Takes the result of its own run of the task; None, or one too large, is a failure."""
+        self._task = "done"
+        self._answer = None if value is None or len(value) > VALUE_BYTES_MAX else value
+        return self.tick(now_ms)
+
+    def judged(self, value: bytes, accepted: bool, now_ms: int) -> JudgeActions:  # noqa: FBT001 - a result
+        """Takes its judgement of `JudgeActions.judge_value`."""
+        self._accepts[digest_of(value)] = accepted
+        return self.tick(now_ms)
+
+    def _step(self, now_ms: int, *, had_ended: bool) -> JudgeActions:
+        actions = self._actions = JudgeActions()
+        self._expired |= now_ms >= self.decision.expires_at_ms
+        if self._expired:
+            return actions
+        if self.decision.mode == "equal":
+            if not self._signed and self._has_run_task():
+                self._sign(Phase.ANSWER, digest_of(self._answer), value=self._answer)
+        elif not had_ended:
+            self._advance(now_ms)
+        if actions.send:
+            self._resends = 0
+        elif now_ms >= self._resend_at_ms:
+            self._resend()
+        else:
+            return actions
+        wait_ms = min(max(self.decision.view_timeout_ms // 2, _RESEND_MS_MIN), _RESEND_MS_FIRST_MAX)
+        wait_ms <<= min(self._resends, _DOUBLINGS_MAX)
+        self._resend_at_ms = now_ms + min(wait_ms, _RESEND_MS_MAX)
+        return actions
+
+    def _resend(self) -> None:
+        self._resends += 1
+        if self.tally.certificate:
+            self._actions.send.append(self.tally.certificate.to_message())
+        else:
+            self._actions.send.extend(message.encode() for message in self._signed.values())
+
+    def _has_run_task(self) -> bool:
+        """Whether its own answer is there; asks for it the first time."""
+        if self._task == "not-started":
+            self._task = "running"
+            self._actions.run_task = True
+        return self._task == "done"
+
+    def _advance(self, now_ms: int) -> None:
+        """Takes every step of PBFT that is possible now."""
+        tally = self.tally
+        while not tally.certificate:
+            if tally.honest_view > self.view:
+                self._enter_view(tally.honest_view)
+            if tally.quorum_view < self.view:
+                return  # no timer runs until a quorum is here, so no judge gets ahead of the rest
+            if self._view_ends_ms is None:
+                doublings = min(self.view // (self.decision.faults + 1), _DOUBLINGS_MAX)
+                self._view_ends_ms = now_ms + (self.decision.view_timeout_ms << doublings)
+            gives_up = not self._propose()
+            self._prepare()
+            self._commit()
+            if self.outcome:
+                continue
+            if not (gives_up or now_ms >= self._view_ends_ms or self._view_has_failed()):
+                return
+            self._enter_view(self.view + 1)
+        if Phase.COMMIT not in self._signed or self.view != tally.certificate.view:
+            # in place of its vote; the judges that voted send it only to those who lag
+            self._actions.send.append(tally.certificate.to_message())
+
+    def _view_has_failed(self) -> bool:
+        """Whether it is of no use to wait for the time-out."""
+        decision, tally = self.decision, self.tally
+        primary = decision.primary(self.view)
+        return (
+            len(tally.votes(Phase.REJECT, self.view)) > len(decision.judges) - decision.quorum
+            or decision.judges[primary] in tally.evidence
+            or (tally.views[primary] > self.view and self.view not in tally.proposals)
+        )
+
+    def _enter_view(self, view: int) -> None:
+        vote = SignedVote(Phase.VIEW_CHANGE, self._position, view, NO_VALUE)
+        if prepared := self._prepared:
+            vote = vote._replace(digest=prepared.vote.digest, prepared_view=prepared.vote.view)
+            self._publish(vote, prepared.proof, prepared.value)
+        else:
+            self._publish(vote, (), None)
+
+    def _collect_view_change(self, message: VoteMessage) -> None:
+        vote = message.vote
+        if vote.phase is Phase.VIEW_CHANGE and self.decision.primary(vote.view) == self._position:
+            known = self._view_changes.get(vote.judge)
+            is_newer = known is None or known.vote.view < vote.view
+            if is_newer and self.tally.proves_prepared(vote, message.proof):
+                self._view_changes[vote.judge] = message
+
+    def _propose(self) -> bool:
+        """Proposes if it is its turn. Returns False if it has nothing to propose in this view."""
+        decision = self.decision
+        if decision.primary(self.view) != self._position or Phase.PRE_PREPARE in self._signed:
+            return True
+        proof: tuple[SignedVote, ...] = ()
+        if self.view:
+            changes = [one for one in self._view_changes.values() if one.vote.view == self.view]
+            if len(changes) < decision.quorum:
+                return True
+            changes.sort(key=lambda change: -change.vote.prepared_view)
+            latest, proof = changes[0], tuple(one.vote for one in changes[: decision.quorum])
+            if latest.vote.prepared_view != NEVER:
+                self._sign(
+                    Phase.PRE_PREPARE, latest.vote.digest, proof + latest.proof, latest.value
+                )
+                return True
+        if self._has_run_task():
+            value = None if self._was_rejected() else self._answer
+            if value is None and self.view < len(decision.judges):
+                return False
+            self._sign(Phase.PRE_PREPARE, digest_of(value), proof, value)
+        return True
+
+    def _was_rejected(self) -> bool:
+        """Whether a judge rejected its proposal in its last turn."""
+        return bool(self.tally.votes(Phase.REJECT, self.view - len(self.decision.judges)))
+
+    def _prepare(self) -> None:
+        proposal = self.tally.proposals.get(self.view)
+        if proposal is None or Phase.PREPARE in self._signed:
+            return
+        digest = proposal.vote.digest
+        # A value that a quorum has prepared may be decided already, so it is not judged again.
+        was_prepared = len(proposal.proof) > self.decision.quorum
+        if was_prepared or proposal.vote.judge == self._position or self._accepts.get(digest):
+            self._sign(Phase.PREPARE, digest)
+        elif digest not in self._accepts:
+            self._accepts[digest] = None
+            self._actions.judge_value = proposal.value
+        elif self._accepts[digest] is not None:
+            self._sign(Phase.REJECT, digest)
+
+    def _commit(self) -> None:
+        proposal = self.tally.proposals.get(self.view)
+        if proposal is None or Phase.COMMIT in self._signed:
+            return
+        prepares = self.tally.votes(Phase.PREPARE, self.view, proposal.vote.digest)
+        if len(prepares) >= self.decision.quorum:
+            proof = tuple(prepares[: self.decision.quorum])
+            self._sign(Phase.COMMIT, proposal.vote.digest, proof, proposal.value)
+
+    def _sign(
+        self,
+        phase: Phase,
+        digest: bytes,
+        proof: tuple[SignedVote, ...] = (),
+        value: bytes | None = None,
+    ) -> None:
+        self._publish(SignedVote(phase, self._position, self.view, digest), proof, value)
+
+    def _publish(
+        self, vote: SignedVote, proof: tuple[SignedVote, ...], value: bytes | None
+    ) -> None:
+        signed = vote.signed(self.decision.context, self._key)
+        record = VoteMessage(self.decision.id, signed, proof, value)
+        self._actions.persist.append(record.encode())
+        self._actions.send.append(self._apply(record).encode())
+
+    def _apply(self, record: VoteMessage) -> VoteMessage:
+        """Changes all state that safety needs, also after a restart. Returns what others get."""
+        vote, message = record.vote, record
+        if vote.phase is Phase.VIEW_CHANGE:
+            self.view, self._signed, self._view_ends_ms = vote.view, {}, None
+            self._collect_view_change(record)
+        elif vote.phase is Phase.COMMIT:
+            self._prepared, message = record, VoteMessage(record.decision_id, vote)
+        self._signed[vote.slot[0]] = message
+        self.tally.add(message)
+        return message
+
+    def _restore(self, data: bytes) -> None:
+        try:
+            record = VoteMessage.decode(data)
+        except ValueError:
+            record = None
+        if (
+            record is None
+            or (record.decision_id, record.vote.judge) != (self.decision.id, self._position)
+            or not all(map(self.decision.is_authentic, (record.vote, *record.proof)))
+        ):
+            raise UnrecognizedData(
+                f"The journal of the decision {self.decision.id} is damaged. This judge takes no "
+                "part in it; keep the journal until the decision has expired."
+            )
+        self._apply(record)
+
+
+def _is_from_undecided_judge(data: bytes) -> bool:
+    try:
+        return not VoteMessage.decode(data).is_certificate
+    except ValueError:
+        return False

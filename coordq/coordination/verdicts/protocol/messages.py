@@ -1,0 +1,141 @@
+"""Signed votes, and the messages that carry them. Each has exactly one encoding."""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from coordq.coordination.verdicts.protocol.encoding import VALUE_BYTES_MAX, canonical_json
+from coordq.coordination.verdicts.protocol.signing_key import (
+    SIGNATURE_BYTES,
+    SigningKey,
+    is_signed_by,
+)
+
+JUDGES_MAX: Final = 64
+"""The most judges of one decision."""
+NO_VALUE: Final = bytes(32)
+"""In place of a digest: no answer, nothing prepared, or the proposal to end without agreement."""
+NEVER: Final = -1
+_VIEW_MAX: Final = 2**30
+_MAGIC: Final = b"cqv1"
+_HEADER: Final = struct.Struct(">4s32sB")  # magic, decision id, number of votes in the proof
+_VOTE: Final = struct.Struct(">BBI32si64s")
+
+
+class Phase(IntEnum):
+    """What a vote says. ANSWER is the only phase of the mode "equal"."""
+
+    ANSWER = 1
+    PRE_PREPARE = 2
+    PREPARE = 3
+    REJECT = 4
+    COMMIT = 5
+    VIEW_CHANGE = 6
+
+
+def digest_of(value: bytes | None) -> bytes:
+    """Returns the SHA-256 of a value, and NO_VALUE for None."""
+    return NO_VALUE if value is None else sha256(value).digest()
+
+
+def vote_context(namespace: str, group: str, list_version: int, decision_id: str) -> bytes:
+    """Returns what is signed in front of each vote, so that it is valid in one decision only."""
+    return canonical_json(["coordq vote 1", namespace, group, list_version, decision_id])
+
+
+class SignedVote(NamedTuple):
+    """One statement of one judge."""
+
+    phase: Phase
+    judge: int
+    """The position among the judges of the decision."""
+    view: int
+    digest: bytes
+    prepared_view: int = NEVER
+    """In a view change: the latest view in which the judge prepared a value, that of `digest`."""
+    signature: bytes = b""
+
+    @property
+    def slot(self) -> tuple[Phase, int]:
+        """An honest judge signs one vote for each slot. PREPARE and REJECT share theirs."""
+        return Phase.PREPARE if self.phase is Phase.REJECT else self.phase, self.view
+
+    def contradicts(self, other: SignedVote) -> bool:
+        """Whether no honest judge signs both votes."""
+        return self.slot == other.slot and self[:-1] != other[:-1]
+
+    def signed(self, context: bytes, key: SigningKey) -> SignedVote:
+        """Returns the vote with a signature over the context and all its other fields."""
+        return self._replace(signature=key.sign(self._statement(context)))
+
+    def is_signed_by(self, context: bytes, public_key: str) -> bool:
+        return is_signed_by(public_key, self._statement(context), self.signature)
+
+    def _statement(self, context: bytes) -> bytes:
+        return context + self.encode()[:-SIGNATURE_BYTES]
+
+    def encode(self) -> bytes:
+        return _VOTE.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> SignedVote:
+        """Reads a vote without checking its signature. Raises ValueError."""
+        if len(data) != _VOTE.size:
+            raise ValueError("a vote has the wrong length")
+        phase, *others = _VOTE.unpack(data)
+        vote = cls(Phase(phase), *others)
+        last_view = 0 if phase == Phase.ANSWER else _VIEW_MAX
+        last_prepared = vote.view - 1 if phase == Phase.VIEW_CHANGE else NEVER
+        if vote.view > last_view or not NEVER <= vote.prepared_view <= last_prepared:
+            raise ValueError("a vote names an impossible view")
+        return vote
+
+
+class VoteMessage(NamedTuple):
+    """A vote with what supports it. Proof and value need no signature: they can be checked."""
+
+    decision_id: str
+    vote: SignedVote
+    proof: tuple[SignedVote, ...] = ()
+    """VIEW_CHANGE: a quorum of PREPARE. PRE_PREPARE: a quorum of VIEW_CHANGE, and the proof of the
+    one that prepared last. COMMIT, ANSWER: the other votes of a certificate."""
+    value: bytes | None = None
+
+    @property
+    def is_certificate(self) -> bool:
+        return bool(self.proof) and self.vote.phase in (Phase.ANSWER, Phase.COMMIT)
+
+    def encode(self) -> bytes:
+        header = _HEADER.pack(_MAGIC, bytes.fromhex(self.decision_id), len(self.proof))
+        votes = (vote.encode() for vote in (self.vote, *self.proof))
+        return b"".join((header, *votes, self.value or b""))
+
+    @classmethod
+    def decode(cls, data: bytes) -> VoteMessage:
+        """Reads a message and checks its value, but no signature. Raises ValueError."""
+        decision_id = decision_id_of(data)
+        if decision_id is None:
+            raise ValueError("it is not a message of a judge")
+        proof_votes = _HEADER.unpack_from(data)[-1]
+        end = _HEADER.size + (1 + proof_votes) * _VOTE.size
+        if proof_votes > 2 * JUDGES_MAX or len(data) - end > VALUE_BYTES_MAX:
+            raise ValueError("it is too long")
+        starts = range(_HEADER.size, end, _VOTE.size)
+        vote, *proof = [SignedVote.decode(data[at : at + _VOTE.size]) for at in starts]
+        if vote.digest != NO_VALUE and (proof or vote.phase in (Phase.ANSWER, Phase.PRE_PREPARE)):
+            if digest_of(data[end:]) != vote.digest:
+                raise ValueError("the value is not the one that was signed")
+            return cls(decision_id, vote, tuple(proof), data[end:])
+        if len(data) > end:
+            raise ValueError("it has a value that nobody signed")
+        return cls(decision_id, vote, tuple(proof))
+
+
+def decision_id_of(data: bytes) -> str | None:
+    """Returns the decision that a message claims to belong to; None if it is not a message."""
+    if len(data) < _HEADER.size or not data.startswith(_MAGIC):
+        return None
+    return bytes.hex(_HEADER.unpack_from(data)[1])

@@ -1,0 +1,229 @@
+"""Checks and counts the votes of one decision. Requesters and judges use the same rules."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from coordq.coordination.verdicts.protocol.certificate import Certificate
+from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.evidence import Evidence
+from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord
+from coordq.coordination.verdicts.protocol.messages import (
+    NEVER,
+    NO_VALUE,
+    Phase,
+    SignedVote,
+    VoteMessage,
+    digest_of,
+)
+
+VIEWS_AHEAD_MAX: Final = 64
+"""Votes further ahead of every honest judge are not kept, so that a liar cannot fill the memory."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dissent:
+    """A judge gave another answer than the verdict, rejected a proposal, or had no answer."""
+
+    judge: str
+    kind: Literal["answered", "rejected", "failed"]
+    view: int
+    value: bytes | None
+    """What it answered or rejected, if that is known."""
+
+
+class VoteTally:
+    """The valid votes of a decision, and what follows from them. It needs no key and no clock."""
+
+    def __init__(self, decision: Decision) -> None:
+        self.decision = decision
+        self.outcome: Literal["decided", "no-agreement"] | None = None
+        """None until the decision has ended; it does not change after that."""
+        self.certificate: Certificate | None = None
+        self.evidence: dict[str, Evidence] = {}
+        self.proposals: dict[int, VoteMessage] = {}
+        """The first valid proposal of each view."""
+        self.views = [0] * len(decision.judges)
+        """The highest view that each judge has entered."""
+        self.honest_view = 0
+        """The highest view that f+1 judges have reached, so at least one honest one."""
+        self.quorum_view = 0
+        """The highest view that a quorum has reached."""
+        self._slots: dict[tuple[Phase, int], dict[int, SignedVote]] = {}
+        self._values: dict[bytes, bytes | None] = {NO_VALUE: None}
+        self._heard: set[str] = set()
+        self._in_time: set[str] = set()
+        self._sent_invalid: set[str] = set()
+
+    def receive(self, data: bytes, sender: str | None = None) -> VoteMessage | None:
+        """Counts and returns a valid message; returns None for any other bytes.
+
+        sender: the judge from which the transport says it came. It is used only for `records`.
+        """
+        try:
+            message = VoteMessage.decode(data)
+        except ValueError:
+            message = None
+        if message and not self._is_valid(message):
+            message = None
+        if sender is not None and sender in self.decision.judges:
+            (self._heard if message else self._sent_invalid).add(sender)
+        if message:
+            self.add(message)
+        return message
+
+    def add(self, message: VoteMessage) -> None:
+        """Counts a message that is known to be valid."""
+        vote = message.vote
+        if vote.phase is not Phase.VIEW_CHANGE:  # whose proof only the next primary checks
+            for supporting in message.proof:
+                self._keep(supporting)
+        is_first = self._keep(vote)
+        if is_first and vote.phase in (Phase.ANSWER, Phase.PRE_PREPARE):
+            self._values[vote.digest] = message.value
+            if vote.phase is Phase.PRE_PREPARE:
+                self.proposals[vote.view] = message
+        if self.outcome:
+            return
+        if message.is_certificate:
+            self._decide(message.value, (vote, *message.proof))
+        elif vote.phase in (self.decision.final_phase, Phase.PRE_PREPARE):
+            self._check_end(vote)
+
+    def votes(self, phase: Phase, view: int, digest: bytes | None = None) -> list[SignedVote]:
+        """Returns such votes, at most one of each judge."""
+        slot = self._slots.get((Phase.PREPARE if phase is Phase.REJECT else phase, view), {})
+        return [one for one in slot.values() if one.phase is phase and digest in (None, one.digest)]
+
+    def proves_prepared(self, view_change: SignedVote, prepares: tuple[SignedVote, ...]) -> bool:
+        """Whether a quorum prepared what a view change says that its judge prepared."""
+        if view_change.prepared_view == NEVER:
+            return not prepares
+        return self.decision.is_quorum(
+            prepares, Phase.PREPARE, view_change.prepared_view, view_change.digest
+        ) and all(map(self._is_authentic, prepares))
+
+    @property
+    def all_voted(self) -> bool:
+        """Whether something valid came from every judge."""
+        return len(self._heard) == len(self.decision.judges)
+
+    def dissent(self) -> tuple[Dissent, ...]:
+        """Returns the answers and proposals that were not decided, and all rejections."""
+        decided, found = self._decided_digest(), []
+        for vote in self._opinions():
+            name, value = self.decision.judges[vote.judge], self._values.get(vote.digest)
+            if vote.phase is Phase.REJECT:
+                found.append(Dissent(name, "rejected", vote.view, value))
+            elif vote.phase is Phase.ANSWER and vote.digest == NO_VALUE:
+                found.append(Dissent(name, "failed", vote.view, None))
+            elif vote.phase is not Phase.PREPARE and vote.digest not in (decided, NO_VALUE):
+                found.append(Dissent(name, "answered", vote.view, value))
+        return tuple(found)
+
+    def records(self) -> dict[str, JudgeRecord]:
+        """Returns what this decision adds to the record of each judge."""
+        decided = self._decided_digest()
+        agrees: dict[int, bool] = {}
+        for vote in self._opinions() if decided else ():
+            if vote.digest == decided:
+                agrees.setdefault(vote.judge, vote.phase is not Phase.REJECT)
+            elif vote.phase is Phase.ANSWER and vote.digest != NO_VALUE:
+                agrees[vote.judge] = False
+        failed_views = self.certificate.view if self.certificate and decided else 0
+        return {
+            name: JudgeRecord(
+                signed=int(name in self._in_time),
+                missed=int(name not in self._heard),
+                late=int(name in self._heard and name not in self._in_time),
+                bad_signatures=int(name in self._sent_invalid),
+                equivocations=int(name in self.evidence),
+                agreed=int(agrees.get(position) is True),
+                disagreed=int(agrees.get(position) is False),
+                failed_proposals=int(position < failed_views),
+            )
+            for position, name in enumerate(self.decision.judges)
+        }
+
+    def _decided_digest(self) -> bytes | None:
+        value = self.certificate.value if self.certificate else None
+        return None if value is None else digest_of(value)
+
+    def _opinions(self) -> list[SignedVote]:
+        reached = (slot for (_, view), slot in self._slots.items() if view <= self.honest_view)
+        votes = (vote for slot in reached for vote in slot.values())
+        opinions = (vote for vote in votes if vote.phase not in (Phase.COMMIT, Phase.VIEW_CHANGE))
+        return sorted(opinions, key=lambda vote: (vote.view, vote.phase, vote.judge))
+
+    def _is_authentic(self, vote: SignedVote) -> bool:
+        """Checks the signature, unless the vote is already counted."""
+        counted = self._slots.get(vote.slot, {}).get(vote.judge)
+        return counted == vote or self.decision.is_authentic(vote)
+
+    def _is_valid(self, message: VoteMessage) -> bool:
+        decision, vote = self.decision, message.vote
+        fits_mode = (vote.phase is Phase.ANSWER) == (decision.mode == "equal")
+        if message.decision_id != decision.id or not fits_mode or not self._is_authentic(vote):
+            return False
+        if vote.phase is Phase.PRE_PREPARE:
+            return vote.judge == decision.primary(vote.view) and self._is_justified(message)
+        if message.is_certificate:
+            return decision.is_quorum(
+                (vote, *message.proof), decision.final_phase, vote.view, vote.digest
+            ) and all(map(self._is_authentic, message.proof))
+        return vote.phase is Phase.VIEW_CHANGE or not message.proof
+
+    def _is_justified(self, proposal: VoteMessage) -> bool:
+        """Whether a proposal cannot differ from a value that an earlier view may have decided."""
+        decision, vote = self.decision, proposal.vote
+        if vote.digest == NO_VALUE and vote.view < len(decision.judges):
+            return False  # every judge gets its turn before any may give up
+        if vote.view == 0:
+            return not proposal.proof
+        changes, prepares = proposal.proof[: decision.quorum], proposal.proof[decision.quorum :]
+        if not decision.is_quorum(changes, Phase.VIEW_CHANGE, vote.view):
+            return False
+        latest = max(changes, key=lambda change: change.prepared_view)
+        return (
+            (latest.prepared_view == NEVER or latest.digest == vote.digest)
+            and all(map(self._is_authentic, changes))
+            and self.proves_prepared(latest, prepares)
+        )
+
+    def _keep(self, vote: SignedVote) -> bool:
+        """Keeps an authentic vote. Returns whether it is the first of its judge in its slot."""
+        decision = self.decision
+        name = decision.judges[vote.judge]
+        self._heard.add(name)
+        if not self.outcome:
+            self._in_time.add(name)
+        if vote.phase is Phase.VIEW_CHANGE and vote.view > self.views[vote.judge]:
+            self.views[vote.judge] = vote.view
+            ranked = sorted(self.views, reverse=True)
+            self.honest_view = ranked[decision.faults]
+            self.quorum_view = ranked[decision.quorum - 1]
+        if vote.view > self.honest_view + VIEWS_AHEAD_MAX:
+            return False
+        first = self._slots.setdefault(vote.slot, {}).setdefault(vote.judge, vote)
+        if first is not vote and first.contradicts(vote):
+            evidence = Evidence(name, decision.judge_list.version, decision.id, first, vote)
+            self.evidence.setdefault(name, evidence)
+        return first is vote
+
+    def _check_end(self, vote: SignedVote) -> None:
+        decision = self.decision
+        equal = self.votes(decision.final_phase, vote.view, vote.digest)
+        if len(equal) >= decision.quorum and vote.digest in self._values:
+            self._decide(self._values[vote.digest], tuple(equal[: decision.quorum]))
+        elif decision.mode == "equal":
+            answers = self.votes(Phase.ANSWER, 0)
+            counts = Counter(one.digest for one in answers if one.digest != NO_VALUE)
+            missing = len(decision.judges) - len(answers)
+            if max(counts.values(), default=0) + missing < decision.quorum:
+                self.outcome = "no-agreement"
+
+    def _decide(self, value: bytes | None, votes: tuple[SignedVote, ...]) -> None:
+        self.certificate = Certificate(self.decision, value, votes)
+        self.outcome = "no-agreement" if value is None else "decided"

@@ -1,0 +1,222 @@
+"""The streams over which judges talk: one for each judge, and one for the workers' requests.
+
+They are a network that may lose, repeat and delay: senders repeat what matters. An entry is a batch
+of (kind, message) pairs. A judge controls its stream completely, so a reader gives each an
+allowance, and stops reading one that has used it up. Only `trim` needs more than a judge's rights.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.coordination.verdicts import keys as verdict_keys
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.schema import read_time
+from coordq.errors import RedisAccessDenied, UnrecognizedData
+
+WORKERS: Final = ""
+"""The sender of requests; no judge has this name."""
+OPEN: Final = b"open"
+"""From workers: a decision that is wanted."""
+CLOSE: Final = b"close"
+"""From workers: the id of a decision that is no longer wanted."""
+SIGNED: Final = b"m"
+"""From judges: a message of the protocol."""
+
+KEEP_MS: Final = 30_000
+LOOK_BACK_MS: Final = 2000
+BLOCK_S: Final = 0.5
+READ_ENTRIES: Final = 16
+ENTRY_MESSAGES: Final = 64
+ENTRY_BYTES: Final = 256 * 1024
+"""An entry is closed when it has so many bytes."""
+ENTRY_BYTES_MAX: Final = 4 * 1024 * 1024
+STREAM_ENTRIES_MAX: Final = 10_000
+STREAM_BYTES_MAX: Final = 64 * 1024 * 1024
+PAUSE_MAX_S: Final = 60.0
+# An allowance is counted in messages; large ones count several times.
+ALLOWANCE_MAX: Final = 2000
+ALLOWANCE_PER_S: Final = 300
+ALLOWANCE_PER_REQUEST: Final = 16
+BYTES_PER_MESSAGE: Final = 32 * 1024
+
+_log: Final = logging.getLogger("coordq.verdicts")
+
+
+@dataclass(slots=True)
+class _StreamPosition:
+    sender: str
+    last_id: bytes = b""
+    """Empty: reading begins shortly before now."""
+    allowance: float = ALLOWANCE_MAX
+    paused_until: float = 0.0
+
+
+class JudgeStreams:
+    """The streams of one group, for one reader and one writer."""
+
+    def __init__(self, engine: AsyncEngine, group: str) -> None:
+        self._engine = engine
+        self._group = group
+        self._positions: dict[bytes, _StreamPosition] = {}
+        self._checked_at = 0.0
+        self._written_ms = 0
+
+    def _key(self, sender: str) -> bytes:
+        root = keys.root(self._engine.namespace, 0)
+        if sender == WORKERS:
+            return verdict_keys.verdict_requests(root, self._group).encode()
+        return verdict_keys.judge_stream(root, self._group, sender).encode()
+
+    def follow(self, judges: Iterable[str]) -> None:
+        """Reads the requests and the streams of these judges from now on."""
+        senders = {self._key(sender): sender for sender in (WORKERS, *judges)}
+        self._positions = {
+            key: self._positions.get(key) or _StreamPosition(sender)
+            for key, sender in senders.items()
+        }
+
+    def skip_to_now(self) -> None:
+        """Skips what was written while nobody read."""
+        oldest_ms = clock.redis_now_ms() - LOOK_BACK_MS
+        for position in self._positions.values():
+            if position.last_id and _ms(position.last_id) < oldest_ms:
+                position.last_id = b"%d-0" % oldest_ms
+
+    async def append(self, sender: str, messages: Sequence[tuple[bytes, bytes]]) -> None:
+        """Appends (kind, message) pairs to a stream, and drops its old entries."""
+        for fields in _entries(messages):
+            oldest = max(0, self._written_ms - KEEP_MS)
+            self._written_ms = _ms(
+                await self._engine.execute(
+                    0, "XADD", self._key(sender), "MINID", oldest, "*", *fields
+                )
+            )
+
+    async def check_access(self, judge: str) -> None:
+        """Writes an empty message as a judge. Raises RedisAccessDenied, RedisUnreachable."""
+        try:
+            await self.append(judge, [(SIGNED, b"")])
+        except RedisAccessDenied as error:
+            raise RedisAccessDenied(
+                f"Redis refuses the login of judge {judge}, or its stream. Use the user that "
+                f"`coordq acl judge {judge}` prints for this namespace and group."
+            ) from error
+
+    async def read(self) -> list[tuple[str, bytes, bytes]]:
+        """Returns new (sender, kind, message) triples; it waits up to half a second for some."""
+        now = clock.monotonic()
+        wanted = {key: one for key, one in self._positions.items() if one.paused_until <= now}
+        try:
+            if now - self._checked_at > 1 or not all(one.last_id for one in wanted.values()):
+                await self._check_positions(wanted)
+            reply = await self._engine.execute(
+                0,
+                *("XREAD", "COUNT", READ_ENTRIES, "BLOCK", int(BLOCK_S * 1000), "STREAMS"),
+                *wanted,
+                *(one.last_id for one in wanted.values()),
+                timeout_s=BLOCK_S,
+            )
+        except UnrecognizedData:
+            await self._pause_other_types(wanted)
+            return []
+        return [one for key, entries in reply or () for one in self._unpack(wanted[key], entries)]
+
+    async def _check_positions(self, wanted: dict[bytes, _StreamPosition]) -> None:
+        """Sets missing positions, and those past the end after a failover to an earlier clock."""
+        now_ms = read_time(await self._engine.execute(0, "TIME"))
+        self._allow((clock.monotonic() - self._checked_at) * ALLOWANCE_PER_S)
+        self._checked_at = clock.monotonic()
+        for key, position in wanted.items():
+            if not position.last_id or (
+                _ms(position.last_id) > now_ms
+                and not await self._engine.execute(
+                    0, "XRANGE", key, position.last_id, "+", "COUNT", 1
+                )
+            ):
+                position.last_id = b"%d-0" % (now_ms - LOOK_BACK_MS)
+
+    async def _pause_other_types(self, wanted: dict[bytes, _StreamPosition]) -> None:
+        for key, position in wanted.items():
+            try:
+                await self._engine.execute(0, "XRANGE", key, "0-0", "0-0")
+            except UnrecognizedData:
+                if position.sender == WORKERS:
+                    raise
+                _pause(position, PAUSE_MAX_S, "its key is not a stream")
+
+    def _allow(self, messages: float) -> None:
+        for position in self._positions.values():
+            position.allowance = min(ALLOWANCE_MAX, position.allowance + messages)
+
+    def _unpack(
+        self, position: _StreamPosition, entries: Any
+    ) -> Iterator[tuple[str, bytes, bytes]]:
+        for entry_id, fields in entries:
+            position.last_id = entry_id
+            count, size = len(fields) // 2, sum(map(len, fields))
+            if position.sender == WORKERS:
+                self._allow(count * ALLOWANCE_PER_REQUEST)
+            elif count > ENTRY_MESSAGES or size > ENTRY_BYTES_MAX:
+                _pause(position, PAUSE_MAX_S, "it wrote an entry that is too large")
+                return
+            elif position.allowance < 0:
+                # Entries with ids in the future are read again after each pause: a second a MiB.
+                mebibytes = sum(len(field) for _, one in entries for field in one) >> 20
+                _pause(
+                    position,
+                    min(max(2, mebibytes), PAUSE_MAX_S),
+                    "it writes more than its decisions need",
+                )
+                return
+            else:
+                position.allowance -= count + size / BYTES_PER_MESSAGE
+            for kind, message in zip(fields[::2], fields[1::2], strict=True):
+                yield position.sender, kind, message
+
+    async def trim(self) -> None:
+        """Bounds the streams, lets idle ones expire, and deletes keys of another type."""
+        streams = list(self._positions)
+        connection = await self._engine.dedicated(0)
+        try:
+            await connection.attempt(
+                *(("XTRIM", key, "MAXLEN", "~", STREAM_ENTRIES_MAX) for key in streams),
+                *(("PEXPIRE", key, 10 * KEEP_MS) for key in streams),
+            )
+            sizes = await connection.attempt(
+                *(("MEMORY", "USAGE", key, "SAMPLES", STREAM_ENTRIES_MAX) for key in streams)
+            )
+            kinds = await connection.attempt(*(("TYPE", key) for key in streams))
+            for key, size, kind in zip(streams, sizes or (), kinds or (), strict=False):
+                if (size or 0) > STREAM_BYTES_MAX or kind not in (b"stream", b"none"):
+                    await connection.execute("UNLINK", key)
+        finally:
+            await connection.close()
+
+
+def _pause(position: _StreamPosition, seconds: float, reason: str) -> None:
+    _log.warning("judge %s is not read for %g s: %s", position.sender, seconds, reason)
+    position.paused_until = clock.monotonic() + seconds
+    position.last_id = b""
+
+
+def _ms(entry_id: bytes) -> int:
+    return int(entry_id.partition(b"-")[0])
+
+
+def _entries(messages: Sequence[tuple[bytes, bytes]]) -> Iterator[list[bytes]]:
+    fields: list[bytes] = []
+    size = 0
+    for kind, message in messages:
+        fields += (kind, message)
+        size += len(message)
+        if size >= ENTRY_BYTES or len(fields) == 2 * ENTRY_MESSAGES:
+            yield fields
+            fields, size = [], 0
+    if fields:
+        yield fields

@@ -1,0 +1,25 @@
+# Generated from ../api_base.py by scripts/generate_sync_client.py: do not edit.
+"""What all APIs of the sync client share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Self
+
+from coordq.engine.sync_engine import Engine
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+
+
+class APIBase:
+    """One group of methods of the sync client."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._namespace = engine.namespace
+        self._shards = engine.shards
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine)

@@ -1,0 +1,26 @@
+"""What all APIs of the async client share."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Self
+
+from coordq.engine.async_engine import AsyncEngine
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+
+class AsyncAPIBase:
+    """One group of methods of the async client."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._namespace = engine.namespace
+        self._shards = engine.shards
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine)

@@ -1,1 +1,0 @@
-"""The consensus stores: etcd, and a quorum of Redis servers that only vote."""

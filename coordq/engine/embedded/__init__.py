@@ -1,0 +1,1 @@
+"""The private server that `embedded://` starts for a project."""

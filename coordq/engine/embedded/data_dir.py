@@ -1,0 +1,208 @@
+"""The directory of an embedded server: its owner, its socket, its log and its version.
+
+| file | holds |
+|---|---|
+| `appendonlydir/` | the data |
+| `version` | the version of the server that wrote it; an older one must not use it |
+| `redis.log` | the server's log, emptied at a start when larger than 1 MiB |
+| `redis.sock` | the socket while it runs; a link if the path is too long for a socket |
+| `start.lock` `clients.lock` `server.lock` | locks while it runs, see watchdog.py |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import stat
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from coordq.base import settings
+from coordq.engine.embedded.redis_binary import OLDEST, Version
+from coordq.engine.embedded.watchdog import SERVER, SOCKET
+from coordq.errors import RedisUnreachable, is_error
+
+LOG: Final = "redis.log"
+VERSION: Final = "version"
+
+_MULTI_PART: Final = "appendonlydir"
+_MULTI_PART_SINCE: Final[Version] = (7, 0, 0)
+_LONGEST_SOCKET: Final = 103  # What fits everywhere: Linux takes 107 bytes, macOS 103.
+_LOG_LIMIT: Final = 1 << 20
+_TAIL_LINES: Final = 4
+_TAIL_BYTES: Final = 16_384
+_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_LOG_PREFIX: Final = re.compile(r"^\d+:\w \d.*?\.\d{3} [.\-*#] ")
+
+
+def default_path() -> Path:
+    """The directory of this project's embedded server, see `settings.project_folder`.
+
+    It is `coordq/<project>-<hash of its path>` in `$XDG_DATA_HOME`, by default `~/.local/share`; on
+    macOS in `~/Library/Application Support`. Raises RedisUnreachable (embedded-server-failed).
+    """
+    # The only environment variable without our prefix. The standard says to ignore a relative path.
+    chosen = Path(os.path.expandvars("$XDG_DATA_HOME"))
+    try:
+        project = settings.project_folder()
+        if sys.platform == "darwin":
+            parent = Path.home() / "Library" / "Application Support"
+        else:
+            parent = chosen if chosen.is_absolute() else Path.home() / ".local" / "share"
+    except (OSError, RuntimeError) as error:
+        raise RedisUnreachable(
+            f"there is no home or working directory ({error}). Say where the embedded server may "
+            "keep its data: embedded:///a/directory",
+            code="embedded-server-failed",
+        ) from error
+    name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")[:20] or "project"
+    return parent / "coordq" / f"{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:10]}"
+
+
+def prepare(path: Path) -> Path:
+    """The real path of the directory. Creates it if it is missing, for this user only.
+
+    Raises RedisUnreachable (embedded-server-failed) when it belongs to another user, or is open to
+    others and holds other files than coordq's.
+    """
+    try:
+        directory = Path(os.path.realpath(path.expanduser()))
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        status = directory.stat()
+        if status.st_uid == os.geteuid() and status.st_mode & _OTHERS:
+            _tighten(directory)
+    except (OSError, ValueError, RuntimeError) as error:
+        if is_error(error, "embedded-server-failed"):
+            raise
+        raise unusable(path, error) from error
+    if status.st_uid != os.geteuid():
+        raise RedisUnreachable(
+            f"{directory} belongs to user {status.st_uid}, not to you ({os.geteuid()}): an "
+            "embedded server is for one user. Give a directory of your own, or "
+            "the URL of a Redis server.",
+            code="embedded-server-failed",
+            path=directory,
+        )
+    return directory
+
+
+def unusable(path: Path, error: Exception) -> RedisUnreachable:
+    """The error for a directory that the operating system does not let us use."""
+    reason = (error.strerror if isinstance(error, OSError) else None) or error
+    return RedisUnreachable(
+        f"the embedded server cannot use {path}: {reason}. It needs a directory that you own and "
+        "may write to: embedded:///another/directory",
+        code="embedded-server-failed",
+        path=path,
+    )
+
+
+def _tighten(directory: Path) -> None:
+    """Close a directory to other users if it is coordq's, never somebody's home, or /tmp."""
+    names = {entry.name for entry in directory.iterdir()}
+    if names and VERSION not in names:
+        raise RedisUnreachable(
+            f"{directory} is open to other users and holds files that are not coordq's. Give a "
+            f"new or empty directory, or `chmod 700 {directory}` if nobody else needs it.",
+            code="embedded-server-failed",
+            path=directory,
+        )
+    directory.chmod(0o700)
+
+
+# ------------------------------------------------------------------ the socket
+
+
+def socket_of(directory: Path) -> Path:
+    """The path of the socket. To be called while `start.lock` is held.
+
+    It is in the directory itself if that path is short enough for a socket. Otherwise it is in a
+    private temporary folder, and a link in the directory leads there.
+    """
+    default = directory / SOCKET
+    if len(os.fsencode(default)) <= _LONGEST_SOCKET:
+        return default
+    with contextlib.suppress(OSError):
+        target = default.readlink()
+        if _is_private(target.parent):
+            return target
+    short = _short_folder(directory) / SOCKET
+    default.unlink(missing_ok=True)
+    default.symlink_to(short)
+    return short
+
+
+def _short_folder(directory: Path) -> Path:
+    digest = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
+    name = f"coordq-{os.geteuid()}-{digest}"
+    folder = Path(tempfile.gettempdir()) / name
+    if len(os.fsencode(folder / SOCKET)) > _LONGEST_SOCKET:
+        folder = Path("/tmp") / name  # noqa: S108 - checked below to be ours and private
+    folder.mkdir(0o700, exist_ok=True)
+    if not _is_private(folder):
+        raise RedisUnreachable(
+            f"the socket would be in {folder}, but that is not a private folder of yours. Remove "
+            "it, or give the embedded server a path shorter than 90 characters.",
+            code="embedded-server-failed",
+            path=directory,
+        )
+    return folder
+
+
+def _is_private(folder: Path) -> bool:
+    status = folder.lstat()
+    ours = status.st_uid == os.geteuid() and not status.st_mode & _OTHERS
+    return ours and stat.S_ISDIR(status.st_mode)
+
+
+# ------------------------------------------------------------------ the server
+
+
+def server_pid(directory: Path) -> int:
+    """The pid that the running server wrote into its lock; 0 when it cannot be told."""
+    with contextlib.suppress(OSError, ValueError):
+        return int((directory / SERVER).read_text())
+    return 0
+
+
+def oldest_usable(directory: Path) -> Version:
+    """The oldest Redis that understands the data here.
+
+    Redis 6.2 would not complain about the files of a Redis 7: it would start empty.
+    """
+    written = OLDEST
+    with contextlib.suppress(OSError, ValueError):
+        major, minor, *_ = map(int, (directory / VERSION).read_text().split("."))
+        written = (major, minor, 0)  # Patch releases never change the format.
+    several = (directory / _MULTI_PART).exists()
+    return max(written, OLDEST, _MULTI_PART_SINCE if several else OLDEST)
+
+
+def record_version(directory: Path, version: Version) -> None:
+    """Store which Redis version has written the data."""
+    fresh = directory / f"{VERSION}.{os.getpid()}"
+    fresh.touch(0o600)
+    fresh.write_text(".".join(map(str, version)) + "\n")
+    fresh.replace(directory / VERSION)
+
+
+def open_log(directory: Path) -> tuple[int, int]:
+    """A descriptor that appends to the log, and the offset at which that begins."""
+    log = os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    if os.fstat(log).st_size > _LOG_LIMIT:
+        os.ftruncate(log, 0)
+    return log, os.fstat(log).st_size
+
+
+def last_words(directory: Path, since: int) -> str:
+    """The last lines of the log after offset `since`, as one line."""
+    with contextlib.suppress(OSError), (directory / LOG).open("rb") as log:
+        log.seek(since)
+        lines = log.read()[-_TAIL_BYTES:].decode(errors="replace").splitlines()
+        target = [_LOG_PREFIX.sub("", line).strip() for line in lines]
+        return "; ".join([line for line in target if line][-_TAIL_LINES:])
+    return ""

@@ -1,0 +1,255 @@
+"""A private redis-server for one user on one machine, shared by its directory.
+
+The first process that calls `attach` starts the server, the others use the same, and it stops when
+the last one has ended, even by a kill. `ensure` starts a server again that died. How the processes
+agree is described in watchdog.py, the files of the directory in data_dir.py.
+
+Acknowledged writes survive a crash of the server. A crash of the whole machine can lose the last
+second (`appendfsync everysec`).
+
+A child that is forked while its parent has a handle has it too: the server stays until both have
+ended, or have closed it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from threading import Lock
+from types import TracebackType
+from typing import Final, Self
+
+from coordq.base.clock import monotonic
+from coordq.engine.embedded import data_dir, watchdog
+from coordq.engine.embedded.redis_binary import RedisBinary, find_binary
+from coordq.engine.embedded.start import start
+from coordq.errors import RedisUnreachable, is_error
+
+__all__ = ["RedisBinary", "ServerHandle", "attach", "ensure", "find_binary"]
+
+TIMEOUT_S: Final = 15.0
+
+_FIRST_PAUSE_S: Final = 0.002
+_LONGEST_PAUSE_S: Final = 0.05
+_ANSWER_TIMEOUT_S: Final = 1.0
+_ALIVE_BUT_NOT_READY: Final = (b"-LOADING", b"-BUSY")
+
+
+class ServerHandle:
+    """A handle on an embedded server, which runs as long as any handle exists.
+
+    It ends with `close()`, with the process, or when it is garbage-collected.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path: Path = path
+        """The directory."""
+        self.socket: Path = path
+        """The socket for clients. It stays the same when the server is started again."""
+        self.pid: int = 0
+        """The server's process."""
+        self._lock = Lock()
+        self._descriptor: weakref.finalize[[int], ServerHandle] | None = None
+
+    @property
+    def closed(self) -> bool:
+        """Whether this handle was closed."""
+        return self._descriptor is None
+
+    def close(self) -> None:
+        """Release the server, which stops soon after its last handle. Closing twice is fine."""
+        with self._lock:
+            descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            descriptor()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        state = "closed" if self.closed else f"pid {self.pid}"
+        return f"<embedded Redis in {self.path}, {state}>"
+
+    def _renew(self, running: _RunningServer) -> None:
+        with self._lock:
+            old = self._descriptor
+            self._descriptor = weakref.finalize(self, os.close, running.clients)
+            self.socket, self.pid = running.socket, running.pid
+        if old is not None:
+            old()
+
+
+def attach(path: Path, *, timeout: float = TIMEOUT_S) -> ServerHandle:
+    """Use the embedded server of `path`. Starts it if necessary.
+
+    timeout: how many seconds to wait without a sign of life. A server that is still loading its
+    data counts as alive.
+
+    Raises RedisUnreachable (embedded-server-failed): there is no usable program, the directory is
+    not ours, or the server does not start or does not answer. The message says which, and where the
+    log is.
+    """
+    handle = ServerHandle(data_dir.prepare(path))
+    handle._renew(_join_or_start(handle.path, timeout))  # noqa: SLF001 - same file
+    return handle
+
+
+def ensure(handle: ServerHandle, *, timeout: float = TIMEOUT_S) -> None:
+    """Make sure that the server of a handle runs. To be called when a connection was lost.
+
+    Any number of processes may do so at once; one of them starts it, at the same socket.
+    """
+    if handle.closed:
+        raise RedisUnreachable(
+            f"the connection to {handle.path} was closed",
+            code="embedded-server-failed",
+            path=handle.path,
+        )
+    handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout))  # noqa: SLF001 - same file
+
+
+# ------------------------------------------------------------------ start and join
+
+
+@dataclass(frozen=True, slots=True)
+class _RunningServer:
+    clients: int
+    """The descriptor that holds `clients.lock`."""
+    socket: Path
+    pid: int
+
+
+def _join_or_start(directory: Path, timeout: float) -> _RunningServer:
+    """Join the clients of a running server, and start it if there is none."""
+    deadline = monotonic() + timeout
+    try:
+        while (running := _try_once(directory, timeout)) is None:
+            if monotonic() > deadline:
+                break
+    except OSError as error:
+        if is_error(error, "embedded-server-failed"):
+            raise
+        raise data_dir.unusable(directory, error) from error
+    if running is None:
+        raise _restart_loop_error(directory, timeout)
+    return running
+
+
+def _try_once(directory: Path, timeout: float) -> _RunningServer | None:
+    """One attempt. Returns None if a running server was stopped before it answered."""
+    with ExitStack() as cleanup:
+        with _start_lock(directory, timeout):
+            clients = _join(directory)
+            cleanup.callback(os.close, clients)
+            socket_path = data_dir.socket_of(directory)
+            is_running = watchdog.is_locked(str(directory / watchdog.SERVER))
+            starting = None if is_running else start(directory, socket_path)
+        if _answers(directory, socket_path, timeout):
+            cleanup.pop_all()
+            if starting is not None:
+                data_dir.record_version(directory, starting.binary.version)
+            return _RunningServer(clients, socket_path, data_dir.server_pid(directory))
+        if starting is not None and not starting.was_ready():
+            raise starting.died()
+    return None
+
+
+def _join(directory: Path) -> int:
+    """The descriptor that makes this process a client. Waits while the watchdog checks the lock."""
+    clients = watchdog.open_lock(str(directory / watchdog.CLIENTS))
+    fcntl.flock(clients, fcntl.LOCK_SH)
+    os.utime(clients)
+    return clients
+
+
+@contextmanager
+def _start_lock(directory: Path, timeout: float) -> Iterator[None]:
+    """Hold `start.lock`: no other process starts or stops the server, or joins its clients."""
+    deadline = monotonic() + timeout
+    while (lock := watchdog.try_start_lock(str(directory))) is None:
+        if monotonic() > deadline:
+            raise _lock_error(directory, timeout)
+        time.sleep(watchdog.PAUSE_S)
+    try:
+        yield
+    finally:
+        watchdog.unlock(lock)
+
+
+def _answers(directory: Path, socket_path: Path, timeout: float) -> bool:
+    """Wait until the server answers. Returns False if it is not running."""
+    deadline = monotonic() + timeout
+    pause = _FIRST_PAUSE_S
+    while not (reply := _ping(socket_path)) or reply.startswith(_ALIVE_BUT_NOT_READY):
+        if reply:
+            deadline = monotonic() + timeout
+        elif not watchdog.is_locked(str(directory / watchdog.SERVER)):
+            return False
+        elif monotonic() > deadline:
+            raise _no_answer_error(directory, socket_path, timeout)
+        time.sleep(pause)
+        pause = min(pause * 1.5, _LONGEST_PAUSE_S)
+    return True
+
+
+def _ping(socket_path: Path) -> bytes:
+    """The server's reply to PING, which may be an error, or b""."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        connection.settimeout(_ANSWER_TIMEOUT_S)
+        try:
+            connection.connect(os.fspath(socket_path))
+            connection.sendall(b"PING\r\n")
+            return connection.recv(512)
+        except OSError:
+            return b""
+
+
+# ------------------------------------------------------------------ errors
+
+
+def _lock_error(directory: Path, timeout: float) -> RedisUnreachable:
+    return RedisUnreachable(
+        f"another process has been starting or stopping the embedded server in {directory} for "
+        f"{timeout:g} s. Try again; if it persists, "
+        f"`fuser {directory / watchdog.START}` names it.",
+        code="embedded-server-failed",
+        path=directory,
+    )
+
+
+def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> RedisUnreachable:
+    pid = data_dir.server_pid(directory)
+    return RedisUnreachable(
+        f"the embedded server in {directory} runs (pid {pid}) but has not answered at "
+        f"{socket_path} for {timeout:g} s. Its log: {directory / data_dir.LOG}. "
+        f"If it hangs, `kill {pid}` and try again.",
+        code="embedded-server-failed",
+        path=directory,
+        log=directory / data_dir.LOG,
+        pid=pid,
+    )
+
+
+def _restart_loop_error(directory: Path, timeout: float) -> RedisUnreachable:
+    return RedisUnreachable(
+        f"the embedded server in {directory} has been dying and starting for {timeout:g} s. "
+        f"Its log: {directory / data_dir.LOG}.",
+        code="embedded-server-failed",
+        path=directory,
+        log=directory / data_dir.LOG,
+    )

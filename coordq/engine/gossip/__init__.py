@@ -1,1 +1,0 @@
-"""Gossip: one member on the network, and the values that it reports."""

@@ -1,0 +1,26 @@
+"""Sends items to Redis, for code that blocks."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from coordq.engine.batch_calls import BatchCalls
+from coordq.engine.sync_engine import Engine
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Batcher(Generic[T, R]):
+    """Sends each item in a call of its own: a caller that blocks shares none."""
+
+    def __init__(self, engine: Engine, calls: BatchCalls[T, R]) -> None:
+        self._engine = engine
+        self._calls = calls
+
+    def add(self, item: T) -> R:
+        """Sends an item. Returns its result."""
+        return self._engine.run(self._calls.one(item))
+
+    def close(self) -> None:
+        """Does nothing: no item is pending."""

@@ -1,0 +1,94 @@
+"""Runs logic that needs an event loop for callers that block: in a thread, started on first use."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import selectors
+import threading
+import weakref
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from typing import Final, TypeVar
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.sync_concurrency import result_of
+from coordq.errors import ClientClosed
+
+R = TypeVar("R")
+STOP_LATER_S: Final = 3.0
+"""Time for the values of a collected `LoopLocal` to close themselves."""
+
+
+class LoopThread:
+    """An event loop in a daemon thread of one process."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a signal handler may use the client
+        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._stop = asyncio.Event()
+        self._is_closed = False
+
+    def submit(self, work: Callable[[], Awaitable[R]]) -> Future[R]:
+        """Starts `work()` on the loop. Raises ClientClosed."""
+        with self._lock:
+            if self._is_closed:
+                raise ClientClosed("The client is closed. Connect again.")
+            if self._running is None:
+                # A forked child would share an epoll set, and could remove our sockets from it.
+                loop = asyncio.SelectorEventLoop(selectors.PollSelector())
+                thread = BackgroundTasks.start_thread(self._serve, loop, name="coordq-loop")
+                self._running = loop, thread
+            return asyncio.run_coroutine_threadsafe(_call(work), self._running[0])
+
+    def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+            runner.run(self._stop.wait())
+
+    def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
+        """Runs `clean_up()` if the loop was started, cancels what is left, and ends the thread."""
+        with self._lock:
+            running, self._running, self._is_closed = self._running, None, True
+        if running is None:
+            return
+        loop, thread = running
+        try:
+            asyncio.run_coroutine_threadsafe(_call(clean_up), loop).result()
+        finally:
+            loop.call_soon_threadsafe(self._stop.set)
+        thread.join()
+
+    def stop_later(self) -> None:
+        """Ends the thread without waiting or locking, as the garbage collector needs it."""
+        if self._running is not None:
+            loop = self._running[0]
+            loop.call_soon_threadsafe(loop.call_later, STOP_LATER_S, self._stop.set)
+
+
+def _stop_unclosed(by_pid: dict[int, LoopThread]) -> None:
+    if thread := by_pid.get(os.getpid()):
+        thread.stop_later()
+
+
+async def _call(work: Callable[[], Awaitable[R]]) -> R:
+    return await work()
+
+
+class LoopRunner:
+    """Lets any thread wait for a coroutine. A forked process gets a loop of its own."""
+
+    def __init__(self) -> None:
+        self._by_pid: dict[int, LoopThread] = {}
+        weakref.finalize(self, _stop_unclosed, self._by_pid).atexit = False
+
+    def _thread(self) -> LoopThread:
+        pid = os.getpid()
+        return self._by_pid.get(pid) or self._by_pid.setdefault(pid, LoopThread())
+
+    def run(self, work: Callable[[], Awaitable[R]]) -> R:
+        """Returns the result of `work()`; Ctrl-C cancels it. Raises ClientClosed."""
+        return result_of(self._thread().submit(work))
+
+    def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
+        """Refuses further work, runs `clean_up()` if there was any, and ends the thread."""
+        self._thread().close(clean_up)

@@ -1,0 +1,365 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.agents`: which agents exist, what they can do, and how busy they are."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Collection
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.engine import agent_keys, keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_engine import Engine
+from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
+from coordq.fleet.agents import calls
+from coordq.fleet.agents._sync import selection
+from coordq.fleet.agents._sync.selection import AGENTS_MAX, update_directory
+from coordq.fleet.agents.arguments import agent_not_found, check_limit, check_load, make_query
+from coordq.fleet.agents.calls import StandIn, UpdateResult
+from coordq.fleet.agents.directory import AgentView, Directory
+from coordq.fleet.agents.model import (
+    TTL_S,
+    check_agent_name,
+    make_profile,
+    overrides_text,
+    parse_json_object,
+)
+from coordq.fleet.agents.recommend import Recommendation, recommend
+from coordq.fleet.supervisor import cache_invalidation
+from coordq.fleet.supervisor._sync.fleet_settings import write_in_lease_mode
+from coordq.fleet.supervisor.calls import get_leader_reports
+from coordq.fleet.supervisor.stored_settings import NO_OVERRIDES, StoredSettings
+from coordq.work.claims._sync.claim_next import external_holders
+from coordq.work.tasks.calls.agent_totals import read_totals
+from coordq.work.worker import agent_stats as agent_statistics
+from coordq.work.worker.agent_stats import AgentStats
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.coordination.consensus._sync.fleet_store import FleetStore
+    from coordq.fleet.agents._sync.track_record_cache import TrackRecordCache
+TRIES: Final = 20
+"""How often a change is merged with concurrent ones before it is a conflict."""
+
+
+class AgentsAPI(APIBase):
+    """The registry of agents, of which this client keeps a copy that each call updates.
+
+    Workers register the agents that they host. Agents outside of workers are registered here, and
+    are online as long as they send heartbeats.
+    """
+
+    def __init__(self, engine: Engine, store: FleetStore | None = None) -> None:
+        super().__init__(engine)
+        self._store = store
+        self.directory = Directory()
+        self._breakers = selection.BreakerSnapshot(engine)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
+
+    @cached_property
+    def _records(self) -> TrackRecordCache:
+        from coordq.fleet.agents._sync.track_record_cache import TrackRecordCache
+
+        return TrackRecordCache(self._engine)
+
+    def register(
+        self,
+        name: str,
+        *,
+        ttl: float = TTL_S,
+        load: float | None = None,
+        expected_version: int | None = None,
+        **profile: Any,
+    ) -> AgentView:
+        """Registers an agent that no worker hosts, or replaces its profile.
+
+        ttl: seconds for which it is online after each `heartbeat`.
+        load: from 0, idle, to 1, busy.
+        expected_version: the version that it must have; 0 for an agent that must be new.
+        The profile has the fields of coordq.Agent: role, capabilities, tasks, persona, interests,
+        zone, max_concurrency, weight, stand_ins.
+
+        Raises InvalidInput (invalid-agent), InvalidOption, Conflict, and Refused for an agent that
+        workers host.
+        """
+        made = make_profile(name, ttl=ttl, **profile)
+        check_load("load", load)
+        _check_version(expected_version)
+        with cache_invalidation.AGENTS.changing():
+            done = self._engine.run(
+                calls.register_agent(name, made, load=load, expected_version=expected_version)
+            )
+        if done.status != "ok":
+            raise _refusal(name, done, expected_version)
+        return self.get(name)
+
+    def heartbeat(self, name: str, *, load: float | None = None) -> float:
+        """Keeps an agent outside of workers online. Returns for how many seconds.
+
+        Raises AgentNotFound, and Refused for an agent that workers host.
+        """
+        check_agent_name(name)
+        check_load("load", load)
+        with cache_invalidation.AGENTS.changing():
+            kept_ms = self._engine.run(calls.heartbeat_agent(name, load=load))
+        if kept_ms == 0:
+            raise AgentNotFound(f"There is no agent {name!r}: register it first.", name=name)
+        if kept_ms < 0:
+            raise Refused(
+                f"Agent {name!r} is hosted by workers, which send its heartbeats.", name=name
+            )
+        return kept_ms / 1000
+
+    def update(
+        self,
+        name: str,
+        *,
+        expected_version: int | None = None,
+        by: str = "operator",
+        **changes: Any,
+    ) -> AgentView:
+        """Overrides parts of an agent's own profile, also after restarts. None ends an override.
+
+        It can change interests, zone, max_concurrency, weight and stand_ins.
+        expected_version: the version that the agent must have. Without it the change is merged
+        with concurrent ones.
+
+        Raises AgentNotFound, InvalidInput (invalid-agent), Conflict.
+        """
+        check_agent_name(name)
+        check_name("operator", by)
+        _check_version(expected_version)
+        overrides_text(name, {}, changes)
+
+        def edit(settings: StoredSettings) -> StoredSettings:
+            version = (self.get(name)).version
+            before = settings.overrides.get(name, NO_OVERRIDES)
+            text = overrides_text(name, parse_json_object(before), changes)
+            if text != before and expected_version not in (None, version):
+                raise _refusal(name, UpdateResult("conflict", version), expected_version)
+            return settings.with_overrides(name, text, by=by)
+
+        with cache_invalidation.AGENTS.changing():
+            is_stored = self._store is not None and self._store.change(edit)
+        if is_stored:
+            return self.get(name)
+        for _ in range(TRIES):
+            update_directory(self._engine, self.directory)
+            record = self.directory.entry(name)
+            if record is None:
+                raise agent_not_found(self.directory, name)
+            text = overrides_text(name, parse_json_object(record.overrides), changes)
+            expected = record.version if expected_version is None else expected_version
+            with cache_invalidation.AGENTS.changing():
+                call = calls.override_agent(name, text, version=expected, by=by)
+                done = write_in_lease_mode(self._engine, call, lambda one: one.status == "ok")
+            if done.status == "ok":
+                return self.get(name)
+            if done.status == "unknown" or expected_version is not None:
+                break
+        raise _refusal(name, done, expected_version)
+
+    def unregister(self, name: str, *, forget: bool = False) -> bool:
+        """Marks an agent outside of workers as offline. Returns whether that changed anything.
+
+        forget: deletes it and its statistics; possible for any agent that no worker hosts now.
+        Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
+        """
+        check_agent_name(name)
+
+        def remove_overrides(settings: StoredSettings) -> StoredSettings:
+            return settings.with_overrides(name, NO_OVERRIDES, by="operator")
+
+        call = calls.unregister_agent(name, delete=forget)
+        with cache_invalidation.AGENTS.changing():
+            try:
+                if forget:
+                    done = write_in_lease_mode(self._engine, call, lambda one: one.status == "gone")
+                else:
+                    done = self._engine.run(call)
+            except WrongConsensusStore:
+                if self._store is None:
+                    raise
+                self._store.change(remove_overrides)
+                done = self._engine.run(call)
+                if done.status == "unknown":  # only the store knew it
+                    return True
+        if done.status != "gone":
+            raise _refusal(name, done, None)
+        return done.number == 1
+
+    def get(self, name: str) -> AgentView:
+        """Returns one agent as it is now. Raises AgentNotFound."""
+        check_agent_name(name)
+        update_directory(self._engine, self.directory, afresh=True)
+        view = self.directory.get(name)
+        if view is None:
+            raise agent_not_found(self.directory, name)
+        return view
+
+    def list(self) -> builtins.list[AgentView]:
+        """Returns all known agents as they are now, by name."""
+        update_directory(self._engine, self.directory, afresh=True)
+        return sorted(self.directory.find(make_query(state="all")), key=lambda view: view.name)
+
+    def find(
+        self,
+        *,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        task: str = "",
+        zone: str = "",
+        text: str = "",
+        max_load: float | None = None,
+        state: str = "online",
+        limit: int | None = 100,
+    ) -> builtins.list[AgentView]:
+        """Returns agents that meet all conditions: best match of `text` first, then least busy.
+
+        capabilities: it has all of them. task: it can run this task.
+        text: words in its name, role, capabilities, tasks, interests or persona. One is enough.
+        max_load: it is busy to at most this share, from 0 to 1. The figure is up to 2 s old.
+        state: online (hosted or external), hosted, external, offline or all.
+        limit: how many to return. None: all.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        most = check_limit(limit)
+        query = make_query(
+            role=role,
+            capabilities=capabilities,
+            task=task,
+            zone=zone,
+            text=text,
+            max_load=max_load,
+            state=state,
+        )
+        update_directory(self._engine, self.directory)
+        return self.directory.find(query, most)
+
+    def recommend(
+        self,
+        task: str = "",
+        *,
+        limit: int = 3,
+        preferred_capabilities: Collection[str] = (),
+        role: str = "",
+        capabilities: Collection[str] = (),
+        zone: str = "",
+        text: str = "",
+        max_load: float | None = None,
+        similar_to: str = "",
+    ) -> builtins.list[Recommendation]:
+        """Recommends up to `limit` agents for some work, best first, with a score and reasons.
+
+        An agent must meet all conditions, which are those of `client.agents.find`. The score, from
+        0 to 1, counts its preferred capabilities, how free it is, how often it succeeds and how
+        fast it is. Agents whose breaker, `agent:<name>`, is open are left out.
+
+        Success counts above all at `task` and at tasks whose names share words with it; see
+        `client.memory.track_records`. similar_to: a task name to use for that instead, which the
+        agents need not have.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        preferred = preferred_capabilities
+        whole("limit", limit, 1, AGENTS_MAX)
+        if isinstance(preferred, str) or not isinstance(preferred, Collection):
+            raise InvalidOption(
+                f"preferred_capabilities={preferred!r} is not a list of names.",
+                option="preferred_capabilities",
+            )
+        wanted = frozenset(check_name("capability", one) for one in preferred)
+        query = make_query(
+            role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
+        )
+        task = query.task if similar_to == "" else check_name("task", similar_to)
+        update_directory(self._engine, self.directory)
+        views, experience = self.directory.find_all(query), {}
+        if task and views:
+            experience = self._records.experience(self.directory, task)
+        while True:
+            found = recommend(
+                views,
+                limit,
+                preferred=wanted,
+                breakers=self._breakers.states,
+                experience=experience,
+            )
+            stale = self._breakers.stale(one.agent.name for one in found)
+            if not stale:
+                return found
+            self._breakers.ask(stale)
+
+    def stats(self) -> tuple[AgentStats, ...]:
+        """Returns successes, failures, durations and running tasks of each agent.
+
+        They outlive workers, which add to them once per heartbeat, and include the runs of agents
+        outside workers. While a supervisor leads, there are also rates of the last minute.
+        """
+        infos = self._engine.run(agent_statistics.get_worker_infos())
+        reports = self._engine.run(get_leader_reports("rates"))
+        stored = self._engine.execute(
+            0, "HGETALL", agent_keys.agent_totals(keys.root(self._namespace, 0))
+        )
+        holders = external_holders(self._engine)
+        return agent_statistics.summarize(infos, reports.get("rates"), read_totals(stored), holders)
+
+    def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
+        """Lets `stand_in` act for an agent until that is online again. None ends it.
+
+        Raises AgentNotFound, and Refused when they would stand in for each other.
+        """
+        check_agent_name(name)
+        check_name("operator", by)
+        if stand_in is not None and check_agent_name(stand_in) == name:
+            raise Refused(f"Agent {name!r} cannot stand in for itself.", name=name)
+        with cache_invalidation.AGENTS.changing():
+            verdict = self._engine.run(calls.set_stand_in(name, stand_in or "", set_by=by))
+        if verdict in ("unknown", "nobody"):
+            missing = name if verdict == "unknown" else stand_in
+            raise AgentNotFound(f"There is no agent {missing!r}.", name=missing)
+        if verdict == "circle":
+            raise Refused(
+                f"Agent {stand_in!r} cannot stand in for {name!r}, which stands in for it, perhaps "
+                "through others: end that replacement first.",
+                name=name,
+            )
+
+    def stand_ins(self) -> dict[str, StandIn]:
+        """Returns who acts for whom, by the name of the absent agent."""
+        update_directory(self._engine, self.directory)
+        return self.directory.stand_ins()
+
+
+def _refusal(name: str, done: UpdateResult, expected_version: int | None) -> Exception:
+    match done.status:
+        case "conflict":
+            wanted_version = "" if expected_version is None else f", not {expected_version}"
+            return Conflict(
+                f"Agent {name!r} has version {done.number}{wanted_version}: look at it again.",
+                name=name,
+                version=done.number,
+            )
+        case "hosted":
+            workers = "1 worker" if done.number == 1 else f"{done.number} workers"
+            return Refused(f"Agent {name!r} is hosted and managed by {workers}.", name=name)
+        case "full":
+            return Refused(
+                f"Agent {name!r} has no room: the registry holds 10,000 agents. Unregister some "
+                "with forget=True.",
+                name=name,
+            )
+    return AgentNotFound(f"There is no agent {name!r}.", name=name)
+
+
+def _check_version(expected_version: object) -> None:
+    if expected_version is not None:
+        whole("expected_version", expected_version, most=2**53 - 1)

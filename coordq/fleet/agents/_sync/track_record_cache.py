@@ -1,0 +1,82 @@
+# Generated from ../track_record_cache.py by scripts/generate_sync_client.py: do not edit.
+"""Finds out from events which agent's runs succeeded, and reads the track records made of that."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Any, Final
+
+from coordq.base.clock import monotonic
+from coordq.base.untrusted_data import read_each, read_ms
+from coordq.engine import agent_keys, keys
+from coordq.engine.call import PAGE, Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import RedisUnreachable
+from coordq.fleet.agents.directory import Directory
+from coordq.fleet.agents.run_outcomes import AgentResolver, OpenRuns, count_runs
+from coordq.fleet.agents.track_record import Experience, TrackRecord, experience_by_agent
+from coordq.work.tasks.events.model import Event, read_entry
+
+RECENT_EVENTS: Final = 1000
+CACHED_S: Final = 1.0
+
+
+def read_stored(engine: Engine) -> list[TrackRecord]:
+    """Returns the track records that the leader keeps. Damaged ones are logged and left out."""
+    key = agent_keys.track_records(keys.root(engine.namespace, 0))
+    flat = engine.execute(0, "HGETALL", key)
+    return read_each("track record", _read_record, zip(flat[::2], flat[1::2], strict=True))
+
+
+def _read_record(field: bytes, value: bytes) -> TrackRecord:
+    (agent, task), (ms, outcomes) = field.decode().split(" "), value.decode().split(" ")
+    if not re.fullmatch("[sf]+", outcomes):
+        raise ValueError("these are no outcomes")
+    return TrackRecord(agent, task, outcomes, read_ms(ms))
+
+
+def _is_recording(reply: Any) -> bool:
+    """Whether the leader keeps track records: the fleet uses the memory, and it has read events."""
+    settings, cursors, has_entries, _ = reply
+    return bool(settings or has_entries) and any(map(bytes.isdigit, cursors[::2]))
+
+
+def read_records(engine: Engine, directory: Directory) -> list[TrackRecord]:
+    """Returns the leader's track records; where it keeps none, those of the latest events."""
+    if engine.run(Call("memory/get_recorder_settings", 0, (), _is_recording)):
+        return read_stored(engine)
+    events: list[Event] = []
+    for shard in range(engine.shards):
+        key = keys.events(keys.root(engine.namespace, shard))
+        page = engine.execute(shard, "XREVRANGE", key, "+", "-", "COUNT", 1 + PAGE // engine.shards)
+        newest = (event for entry in page for event in read_entry(shard, entry))
+        events += reversed(list(islice(newest, RECENT_EVENTS // engine.shards)))
+    events.sort(key=lambda event: event.ms)
+    runs, agents = OpenRuns(), AgentResolver(directory)
+    return count_runs((one, agents.agent_of(runs.worker_of(one), one.name)) for one in events)
+
+
+class TrackRecordCache:
+    """The track records, read at most once a second. Threads may share it."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._by_task = _by_task(())
+        self._read_s = float("-inf")
+
+    def experience(self, directory: Directory, task: str) -> dict[str, Experience]:
+        """Returns the experience of agents at such tasks; the last known while a shard is away."""
+        if monotonic() - self._read_s >= CACHED_S:
+            with suppress(RedisUnreachable):
+                records = read_records(self._engine, directory)
+                self._by_task = _by_task(records)
+            self._read_s = monotonic()
+        return self._by_task(task)
+
+
+def _by_task(records: Sequence[TrackRecord]) -> Callable[[str], dict[str, Experience]]:
+    return lru_cache(maxsize=64)(partial(experience_by_agent, records))

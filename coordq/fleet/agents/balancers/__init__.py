@@ -1,0 +1,1 @@
+"""Load balancers that choose among agents."""

@@ -1,0 +1,165 @@
+"""The base of all load balancers.
+
+A balancer gets candidates, picks one, and learns how the call went. It lives in one process and
+knows what it has seen itself; `BalancerCandidate` carries what the fleet knows. All of them follow
+these rules:
+
+- an agent with an open circuit breaker is never picked, one with a half-open one has one call at a
+  time;
+- a new agent gets a tenth of its share at first, and all of it after `warm_up_s`;
+- a failure halves an agent's trust, down to a tenth, and a success restores a tenth of it: its
+  share is weight x warm-up x trust.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from threading import Lock
+from typing import ClassVar, Final
+
+from coordq.base import clock
+from coordq.base.number_validation import is_number
+from coordq.errors import InvalidOption
+
+WARM_UP_S: Final = 10.0
+COLD: Final = 0.1
+"""The part of its share that a new agent gets at first."""
+TRUST_MIN: Final = 0.1
+FAILED_MS: Final = 5_000.0
+"""A failure counts as this duration if it was shorter: failing fast is not being fast."""
+WEIGHT_MIN: Final = 1e-6
+SPARE: Final = 100
+"""How many agents that are no candidates any more are remembered."""
+
+
+@dataclass(frozen=True, slots=True)
+class BalancerCandidate:
+    """An agent that can be picked."""
+
+    name: str
+    weight: float = 1.0
+    running: int = 0
+    """Tasks and messages that it handles now, from all callers."""
+    breaker: str = "closed"
+    """closed, half-open or open."""
+
+
+@dataclass(slots=True)
+class AgentObservation:
+    """What a balancer has seen of an agent."""
+
+    since_s: float
+    in_flight: int = 0
+    trust: float = 1.0
+    picked: int = 0
+    """The number of its last pick."""
+
+
+class Balancer:
+    """Picks one of several agents; a subclass decides how. Thread-safe.
+
+    warm_up_s: how long new agents get a smaller share; 0: not at all. clock: monotonic seconds.
+    rng: the source of random choices.
+    """
+
+    name: ClassVar[str]
+
+    def __init__(
+        self,
+        *,
+        warm_up_s: float = WARM_UP_S,
+        clock: Callable[[], float] = clock.monotonic,
+        rng: random.Random | None = None,
+    ) -> None:
+        if not is_number(warm_up_s, 0) or warm_up_s == float("inf"):
+            raise InvalidOption(
+                f"warm_up_s={warm_up_s!r}: give seconds from 0.", option="warm_up_s"
+            )
+        self._warm_up_s = warm_up_s
+        self._clock = clock
+        self._rng = rng or random.Random()
+        self._lock = Lock()
+        self._seen: dict[str, AgentObservation] = {}
+        self._picks = 0
+        self._begin()
+
+    def _begin(self) -> None:
+        """Initialize the state of the subclass."""
+
+    def pick(self, candidates: Sequence[BalancerCandidate]) -> str | None:
+        """Pick a candidate, which counts as busy until `done`; None when none is available."""
+        with self._lock:
+            now = self._clock()
+            self._add_candidate(candidates, now)
+            chosen = self._choose(candidates, now)
+            if chosen is None:
+                return None
+            self._picks += 1
+            seen = self._seen[chosen.name]
+            seen.in_flight += 1
+            seen.picked = self._picks
+            return chosen.name
+
+    def cancel_pick(self, name: str) -> None:
+        """Take a pick back, for which no call was made; nothing is learnt from it."""
+        with self._lock:
+            if (seen := self._seen.get(name)) is not None:
+                seen.in_flight = max(0, seen.in_flight - 1)
+
+    def record_call(self, name: str, *, ms: float, ok: bool = True) -> None:
+        """Report the end of a call. Agents that are not remembered are ignored."""
+        with self._lock:
+            seen = self._seen.get(name)
+            if seen is None:
+                return
+            seen.in_flight = max(0, seen.in_flight - 1)
+            seen.trust = min(1.0, seen.trust + 0.1) if ok else max(TRUST_MIN, seen.trust / 2)
+            self._learn(name, max(0.0, ms) if ok else max(ms, FAILED_MS), self._clock())
+
+    def _choose(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        """Choose one of the candidates that are available."""
+        raise NotImplementedError
+
+    def _learn(self, name: str, ms: float, now: float) -> None:
+        """Learn from the duration of a call; a failure counts as at least FAILED_MS."""
+
+    def _forget(self, name: str) -> None:
+        """Delete the state of an agent that is no candidate any more."""
+
+    def _is_available(self, candidate: BalancerCandidate) -> bool:
+        """Whether the circuit breaker allows a call."""
+        if candidate.breaker == "closed":
+            return True
+        return candidate.breaker == "half-open" and not self._seen[candidate.name].in_flight
+
+    def _share(self, candidate: BalancerCandidate, now: float) -> float:
+        """Its present share: weight x warm-up x trust."""
+        seen = self._seen[candidate.name]
+        warmth = 1.0
+        if (age_s := now - seen.since_s) < self._warm_up_s:
+            warmth = COLD + (1 - COLD) * age_s / self._warm_up_s
+        return max(WEIGHT_MIN, candidate.weight * warmth * seen.trust)
+
+    def _busy(self, candidate: BalancerCandidate) -> int:
+        """Its calls in progress: as it reports, or our own if there are more."""
+        return max(candidate.running, self._seen[candidate.name].in_flight)
+
+    def _add_candidate(self, candidates: Sequence[BalancerCandidate], now: float) -> None:
+        """Add new candidates, and delete some that are gone."""
+        is_first_pick = not self._seen
+        for one in candidates:
+            if one.name not in self._seen:
+                # candidates of the first pick are new to us, but warmed up
+                self._seen[one.name] = AgentObservation(
+                    now - self._warm_up_s if is_first_pick else now
+                )
+        if len(self._seen) > 2 * len(candidates) + SPARE:
+            present = {one.name for one in candidates}
+            for name in [name for name, seen in self._seen.items() if not seen.in_flight]:
+                if name not in present:
+                    del self._seen[name]
+                    self._forget(name)

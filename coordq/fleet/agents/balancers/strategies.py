@@ -1,0 +1,230 @@
+"""The strategies of load balancers, and how one is made by name.
+
+Least connections: picks the agent with the fewest calls for its share.
+
+Response time: picks the agent that should finish first, by its recent durations.
+
+Smooth weighted round robin: shares are exact, and turns of one agent are spread evenly.
+
+At each pick every candidate gains its share as credit; the one with the highest credit is picked,
+and pays the sum of all shares. With constant shares each gets its part of n picks, within about one
+turn.
+
+Power of two choices: takes two random agents and picks the better one, by peak EWMA.
+
+Comparing two is nearly as good as comparing all, and does not send all balancers that have the same
+information to the same agent: see https://doi.org/10.1109/71.963420. Peak EWMA is a moving average
+that rises at once and falls slowly: a slow agent is avoided from its first slow answer on, and
+tried again as that decays.
+
+Makes balancers by name.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Final
+
+from coordq.base import clock
+from coordq.errors import InvalidOption
+from coordq.fleet.agents.balancers.latency_histogram import LatencyHistogram
+from coordq.fleet.agents.balancers.model import WARM_UP_S, Balancer, BalancerCandidate
+
+
+class RoundRobin(Balancer):
+    """Takes turns in proportion to weight; agents that fail get fewer turns until they succeed."""
+
+    name: ClassVar[str] = "round-robin"
+
+    def _begin(self) -> None:
+        self._credit: dict[str, float] = {}
+
+    def _choose(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        return self._next_in_turn([one for one in candidates if self._is_available(one)], now)
+
+    def _next_in_turn(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        """The next of these candidates."""
+        best, most, total = None, 0.0, 0.0
+        for one in candidates:
+            share = self._share(one, now)
+            total += share
+            credit = self._credit[one.name] = self._credit.get(one.name, 0.0) + share
+            if best is None or credit > most:
+                best, most = one, credit
+        if best is not None:
+            self._credit[best.name] = most - total
+        return best
+
+    def _forget(self, name: str) -> None:
+        self._credit.pop(name, None)
+
+
+class LeastConnections(RoundRobin):
+    """Picks the agent with the fewest calls in progress, by weight.
+
+    Good for calls of very different duration. Calls of other clients count as far as heartbeats
+    report them. Equally busy agents take weighted turns, so that no idle agent is left out because
+    of a small weight or a failure.
+    """
+
+    name: ClassVar[str] = "least-connections"
+
+    def _choose(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        ranked = [
+            (self._busy(one) / self._share(one, now), one)
+            for one in candidates
+            if self._is_available(one)
+        ]
+        least = min((rank for rank, _ in ranked), default=0.0)
+        return self._next_in_turn([one for rank, one in ranked if rank <= least], now)
+
+
+EXPLORE_EVERY: Final = 20
+"""Every 20th pick takes the agent with the oldest pick: a slow one may be fast again."""
+QUANTILES: Final = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
+
+
+class ResponseTime(Balancer):
+    """Picks the shortest expected time: a quantile of the last minute, times the calls in progress.
+
+    quantile: "p50", "p95" (the default: rare slow answers count) or "p99".
+    """
+
+    name: ClassVar[str] = "response-time"
+
+    def __init__(
+        self,
+        *,
+        quantile: str = "p95",
+        warm_up_s: float = WARM_UP_S,
+        clock: Callable[[], float] = clock.monotonic,
+        rng: random.Random | None = None,
+    ) -> None:
+        if quantile not in QUANTILES:
+            raise InvalidOption(
+                f"quantile={quantile!r}: use one of {', '.join(QUANTILES)}.", option="quantile"
+            )
+        self._share_of = QUANTILES[quantile]
+        self._histograms: dict[str, LatencyHistogram] = {}
+        super().__init__(warm_up_s=warm_up_s, clock=clock, rng=rng)
+
+    def quantiles(self, name: str) -> dict[str, float] | None:
+        """p50, p95 and p99 of an agent in the last minute, in ms; None when it had no calls."""
+        with self._lock:
+            histogram, now = self._histograms.get(name), self._clock()
+            found = {
+                key: ms
+                for key, share in QUANTILES.items()
+                if histogram is not None and (ms := histogram.quantile(share, now)) is not None
+            }
+            return found or None
+
+    def _choose(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        available = [one for one in candidates if self._is_available(one)]
+        if not available:
+            return None
+        if (self._picks + 1) % EXPLORE_EVERY == 0:
+            return min(available, key=lambda one: self._seen[one.name].picked)
+        times = {one.name: self._time(one.name, now) for one in available}
+        known = [ms for ms in times.values() if ms is not None]
+        # an agent without durations counts as fast as the fastest, so that it gets calls
+        guess = min(known, default=1.0)
+        return min(available, key=lambda one: self._cost(one, times[one.name] or guess, now))
+
+    def _cost(self, one: BalancerCandidate, ms: float, now: float) -> tuple[float, int]:
+        waits = self._busy(one) + 1
+        return ms * waits / self._share(one, now), self._seen[one.name].picked
+
+    def _time(self, name: str, now: float) -> float | None:
+        histogram = self._histograms.get(name)
+        return None if histogram is None else histogram.quantile(self._share_of, now)
+
+    def _learn(self, name: str, ms: float, now: float) -> None:
+        histogram = self._histograms.get(name)
+        if histogram is None:
+            histogram = self._histograms[name] = LatencyHistogram(now)
+        histogram.add(ms, now)
+
+    def _forget(self, name: str) -> None:
+        self._histograms.pop(name, None)
+
+
+DECAY_S: Final = 10.0
+"""After this time without calls a duration counts a third."""
+UNKNOWN_MS: Final = 1e6
+"""The cost of a second call to an agent that has not answered the first one yet."""
+
+
+class TwoChoices(Balancer):
+    """Picks the faster of two random agents."""
+
+    name: ClassVar[str] = "two-choices"
+
+    def _begin(self) -> None:
+        self._times: dict[str, tuple[float, float]] = {}
+        """By agent: the average in ms, and when it was updated."""
+
+    def _choose(
+        self, candidates: Sequence[BalancerCandidate], now: float
+    ) -> BalancerCandidate | None:
+        pair = self._random_pair(candidates)
+        if not all(self._is_available(one) for one in pair):
+            pair = self._random_pair([one for one in candidates if self._is_available(one)])
+        return min(pair, key=lambda one: self._cost(one, now), default=None)
+
+    def _random_pair(self, candidates: Sequence[BalancerCandidate]) -> Sequence[BalancerCandidate]:
+        amount = len(candidates)
+        if amount <= 2:  # noqa: PLR2004 - two
+            return candidates
+        first, second = self._rng.randrange(amount), self._rng.randrange(amount - 1)
+        return candidates[first], candidates[second + (second >= first)]
+
+    def _cost(self, one: BalancerCandidate, now: float) -> tuple[float, int]:
+        busy, seen = self._busy(one), self._seen[one.name]
+        ms = self._time(one.name, now)
+        if ms is None:
+            ms = UNKNOWN_MS if seen.in_flight else 0.0
+        return ms * (busy + 1) / self._share(one, now), seen.picked
+
+    def _time(self, name: str, now: float) -> float | None:
+        known = self._times.get(name)
+        return None if known is None else known[0] * math.exp((known[1] - now) / DECAY_S)
+
+    def _learn(self, name: str, ms: float, now: float) -> None:
+        mean, at = self._times.get(name, (ms, now))
+        kept = math.exp((at - now) / DECAY_S)
+        self._times[name] = (max(ms, mean * kept + ms * (1 - kept)), now)
+
+    def _forget(self, name: str) -> None:
+        self._times.pop(name, None)
+
+
+KINDS: Final[dict[str, type[Balancer]]] = {
+    kind.name: kind for kind in (RoundRobin, LeastConnections, ResponseTime, TwoChoices)
+}
+
+
+def make_balancer(kind: str, **given: Any) -> Balancer:
+    """Make a balancer: round-robin, least-connections, response-time or two-choices.
+
+    given: warm_up_s, clock, rng; quantile for response-time. Raises InvalidOption.
+    """
+    if kind not in KINDS:
+        raise InvalidOption(
+            f"There is no balancer {kind!r}; there are: {', '.join(KINDS)}.", option="kind"
+        )
+    try:
+        return KINDS[kind](**given)
+    except TypeError as error:
+        known = "warm_up_s, clock, rng, and quantile of response-time"
+        raise InvalidOption(f"A balancer has {known}: {error}.", option="kind") from error

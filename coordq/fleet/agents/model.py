@@ -1,0 +1,270 @@
+"""Describes an agent: role, capabilities, tasks, persona, limits.
+
+An agent in a worker is described by its code, one outside of workers when it registers. An operator
+can override some fields; the overrides are stored separately and take precedence.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, is_whole
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
+from coordq.errors import CoordqError, InvalidInput, UnrecognizedData
+
+Persona = Mapping[str, Any]
+
+NAMES_MAX: Final = {"capabilities": 100, "tasks": 1000, "stand_ins": 8}
+TEXT_MAX: Final = 4_000
+"""Characters of `interests`."""
+PERSONA_MAX: Final = 16_384
+"""Bytes of a persona as JSON."""
+LOAD_MAX: Final = 1_000_000
+WEIGHT_MAX: Final = 1000.0
+WEIGHT_MIN: Final = 0.01
+TTL_S: Final = 30.0
+TTL_MAX_S: Final = 86_400.0
+OVERRIDABLE: Final = ("interests", "zone", "max_concurrency", "weight", "stand_ins")
+"""Fields that an operator can override; the others come from the agent's code or registration."""
+
+
+@dataclass(frozen=True, slots=True)
+class AgentProfile(JSONFields):
+    """The description of one agent, validated."""
+
+    role: str = ""
+    capabilities: frozenset[str] = frozenset()
+    tasks: frozenset[str] = frozenset()
+    """Names of the tasks that it can do."""
+    persona: Persona = field(default_factory=dict)
+    """Role, domain, voice, limits, text, and whatever else its prompt needs."""
+    interests: str = ""
+    """What texts should be routed to it, in words."""
+    zone: str = ""
+    """Its zone; empty: that of its workers."""
+    max_concurrency: int = 0
+    """How many tasks it should have at once; 0: as many as its workers have slots."""
+    weight: float = 1.0
+    """Its share of the work that balancers distribute, relative to others."""
+    stand_ins: tuple[str, ...] = ()
+    """Agents that can replace it while it is offline, in order of preference."""
+    ttl_ms: int = 0
+    """How long an external agent counts as online after each heartbeat; 0 for agents in workers."""
+
+    def text(self) -> str:
+        """One line of JSON without defaults; equal profiles have equal lines."""
+        defaults = AgentProfile().to_json()
+        return _line({k: value for k, value in self.to_json().items() if value != defaults[k]})
+
+
+def make_profile(agent: object, **given: Any) -> AgentProfile:
+    """Make a profile from the arguments of a caller; `persona` may be text.
+
+    ttl: seconds, for an agent outside workers. Raises InvalidInput (invalid-agent).
+    """
+    name = check_agent_name(agent)
+    facts = check_facts(name, given)
+    return AgentProfile(**facts)
+
+
+def check_agent_name(given: object) -> str:
+    """`given` itself when it is a valid agent name. Raises InvalidInput (invalid-agent)."""
+    return _checked_name("agent", "agent", given)
+
+
+def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate fields of a profile. Raises InvalidInput (invalid-agent)."""
+    for name in given:
+        if name not in _CHECKS:
+            known = ", ".join(sorted(_CHECKS))
+            raise InvalidInput(
+                f"agent {agent!r} has no {name!r}; there are: {known}.",
+                code="invalid-agent",
+                field=name,
+            )
+    facts: dict[str, Any] = {
+        name: _CHECKS[name](agent, name, value) for name, value in given.items()
+    }
+    stand_ins: Collection[str] = facts.get("stand_ins", ())
+    if agent in stand_ins:
+        raise InvalidInput(
+            f"agent {agent!r} cannot stand in for itself.", code="invalid-agent", field="stand_ins"
+        )
+    if "ttl" in facts:
+        facts["ttl_ms"] = facts.pop("ttl")
+    return facts
+
+
+def overrides_text(agent: str, before: Mapping[str, Any], given: Mapping[str, Any]) -> str:
+    """The overrides of an operator after a change, as JSON text; None removes an override.
+
+    Raises InvalidInput (invalid-agent).
+    """
+    for name in given:
+        if name not in OVERRIDABLE:
+            raise InvalidInput(
+                f"agent {agent!r}: {name} comes from the agent's code or registration, and cannot "
+                f"be overridden. These can: {', '.join(OVERRIDABLE)}.",
+                code="invalid-agent",
+                field=name,
+            )
+    dropped = {name for name, value in given.items() if value is None}
+    facts = check_facts(agent, {k: v for k, v in given.items() if k not in dropped})
+    values = {k: list(v) if isinstance(v, tuple) else v for k, v in facts.items()}
+    return _line({k: v for k, v in (dict(before) | values).items() if k not in dropped})
+
+
+def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -> AgentProfile:
+    """Parse a profile of the registry. Raises UnrecognizedData when coordq did not write it."""
+    try:
+        facts = {**parse_json_object(base), **parse_json_object(overrides)}
+        ttl_ms = facts.pop("ttl_ms", 0)
+        return AgentProfile(**check_facts(agent, facts), ttl_ms=read_ms(ttl_ms))
+    except (*READ_ERRORS, CoordqError) as error:
+        raise UnrecognizedData(
+            f"The registry entry of agent {agent!r} was not written by coordq.", agent=agent
+        ) from error
+
+
+def parse_json_object(text: str | bytes) -> dict[str, Any]:
+    """Parse the description or the overrides. Raises ValueError for anything but a JSON object."""
+    return dict(check_shape(read_json(text), dict))
+
+
+def _line(facts: Mapping[str, Any]) -> str:
+    return json.dumps(facts, separators=(",", ":"), sort_keys=True)
+
+
+# -- validation of each field ----------------------------------------------------------------------
+
+
+def _checked_name(kind: str, field: str, given: object) -> str:
+    try:
+        return check_name(kind, given)
+    except CoordqError as error:
+        raise InvalidInput(str(error), code="invalid-agent", field=field, name=given) from error
+
+
+def _optional_name(_agent: str, field: str, given: object) -> str:
+    return "" if given == "" else _checked_name(field, field, given)
+
+
+def _names(agent: str, field: str, given: Any) -> tuple[str, ...]:
+    if isinstance(given, str | bytes | Mapping) or not isinstance(given, Collection):
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r:.80} is not a list of names.",
+            code="invalid-agent",
+            field=field,
+        )
+    most = NAMES_MAX[field]
+    if len(given) > most:
+        raise InvalidInput(
+            f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.",
+            code="invalid-agent",
+            field=field,
+        )
+    kind = {"capabilities": "capability", "tasks": "task", "stand_ins": "agent"}[field]
+    return tuple(dict.fromkeys(_checked_name(kind, field, one) for one in given))
+
+
+def _name_set(agent: str, field: str, given: Any) -> frozenset[str]:
+    return frozenset(_names(agent, field, given))
+
+
+def _persona(agent: str, field: str, given: Any) -> Persona:
+    if given is None or given == "":
+        return {}
+    persona = {"text": given} if isinstance(given, str) else given
+    if not isinstance(persona, Mapping) or not all(isinstance(key, str) for key in persona):
+        raise InvalidInput(
+            f"agent {agent!r}: a persona is text or a mapping with text as keys.",
+            code="invalid-agent",
+            field=field,
+        )
+    try:
+        size = len(_line(persona))
+    except (TypeError, ValueError) as error:
+        raise InvalidInput(
+            f"agent {agent!r}: the persona is not JSON: {error}.", code="invalid-agent", field=field
+        ) from error
+    if size > PERSONA_MAX:
+        raise InvalidInput(
+            f"agent {agent!r}: the persona has {size:,} bytes; the registry keeps {PERSONA_MAX:,}.",
+            code="invalid-agent",
+            field=field,
+        )
+    return dict(persona)
+
+
+def _text(agent: str, field: str, given: Any) -> str:
+    if not isinstance(given, str):
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r:.80} is not text.",
+            code="invalid-agent",
+            field=field,
+        )
+    if len(given) > TEXT_MAX:
+        raise InvalidInput(
+            f"agent {agent!r}: {field} has {len(given):,} characters; use up to {TEXT_MAX:,}.",
+            code="invalid-agent",
+            field=field,
+        )
+    try:
+        given.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidInput(
+            f"agent {agent!r}: {field} is not Unicode.", code="invalid-agent", field=field
+        ) from error
+    return given
+
+
+def _load(agent: str, field: str, given: Any) -> int:
+    if not is_whole(given, 0, LOAD_MAX):
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r}: give a whole number of tasks up to {LOAD_MAX:,},"
+            " 0 for as many as its workers have slots.",
+            code="invalid-agent",
+            field=field,
+        )
+    return given
+
+
+def _weight(agent: str, field: str, given: Any) -> float:
+    if not is_number(given, WEIGHT_MIN, WEIGHT_MAX):
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r}: give a number from {WEIGHT_MIN} to "
+            f"{WEIGHT_MAX:g}; others have 1.",
+            code="invalid-agent",
+            field=field,
+        )
+    return float(given)
+
+
+def _ttl(agent: str, field: str, given: Any) -> int:
+    if not is_number(given, 1, TTL_MAX_S):
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.",
+            code="invalid-agent",
+            field=field,
+        )
+    return round(given * 1000)
+
+
+_CHECKS: Final[dict[str, Callable[[str, str, Any], Any]]] = {
+    "role": _optional_name,
+    "capabilities": _name_set,
+    "tasks": _name_set,
+    "persona": _persona,
+    "interests": _text,
+    "zone": _optional_name,
+    "max_concurrency": _load,
+    "weight": _weight,
+    "stand_ins": _names,
+    "ttl": _ttl,
+}
+assert {one.name for one in fields(AgentProfile)} - {"ttl_ms"} <= set(_CHECKS)

@@ -1,0 +1,91 @@
+"""Registers the agents of one worker, and removes them when the worker ends.
+
+It writes when a child has loaded its agents, when the worker has rejoined the fleet, and at the
+end. The heartbeats report what the agents do meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, InvalidInput, is_error
+from coordq.fleet.agents.calls import clear_hosted_agents, set_hosted_agents
+from coordq.fleet.agents.model import AgentProfile, make_profile
+from coordq.work.process.redis_outages import last_call
+
+RETRY_S: Final = 0.5
+CHECK_S: Final = 1.0
+"""How often it checks whether the worker has rejoined the fleet."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class AgentRegistrar:
+    """Keeps the registry of agents up to date for one worker."""
+
+    def __init__(self, engine: AsyncEngine, *, worker: str, incarnation: Callable[[], int]) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._incarnation = incarnation
+        self._agents: dict[str, AgentProfile] = {}
+        self._registered: tuple[int, dict[str, AgentProfile]] = (0, {})
+        self._changed = asyncio.Event()
+
+    def update(self, profiles: Iterable[Mapping[str, Any]]) -> None:
+        """Take over the agents of a child that has loaded them: their profiles as JSON."""
+        self._agents = dict(_read_profiles(profiles))
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Register the agents whenever they or the incarnation have changed, for ever."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    await self._changed.wait()
+            self._changed.clear()
+            while (current := (self._incarnation(), self._agents)) != self._registered:
+                if await self._register(current[1]):
+                    self._registered = current
+                else:
+                    await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+
+    async def _register(self, agents: dict[str, AgentProfile]) -> bool:
+        """Whether Redis has answered. A refusal is logged once, and not tried again."""
+        if not agents:
+            return True
+        try:
+            changed = await self._engine.run(set_hosted_agents(self._worker, agents))
+        except CoordqError as error:
+            _log.warning("the agents could not be registered: %s", error)
+            return False
+        if changed < 0:
+            _log.error("the registry of agents is full: coordq agent unregister NAME --forget")
+        return True
+
+    async def unregister(self) -> None:
+        """Remove the worker from all agents, because it ends. Waits for a moment only."""
+        if self._registered[1]:
+            call = self._engine.run(clear_hosted_agents(self._worker))
+            await last_call(call, "the worker's agents could not be unregistered", log=_log)
+
+
+def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, AgentProfile]]:
+    """Names and profiles; an invalid one is reduced, because it must not stop the worker."""
+    for profile in profiles:
+        name, rest = str(profile["name"]), {k: v for k, v in profile.items() if k != "name"}
+        try:
+            yield name, make_profile(name, **rest)
+        except InvalidInput as error:
+            if not is_error(error, "invalid-agent"):
+                raise
+            _log.error("an agent is registered without its invalid metadata: %s", error)
+            yield (
+                name,
+                AgentProfile(role=rest["role"], capabilities=frozenset(rest["capabilities"])),
+            )

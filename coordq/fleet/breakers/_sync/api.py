@@ -1,0 +1,316 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.breakers`: circuit breakers, retry budgets and bulkheads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import TracebackType
+from typing import Any, Final, TypeVar
+
+from coordq.base.clock import monotonic
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import sleep, time_limit
+from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound, ReadOnly, RedisUnreachable
+from coordq.fleet.breakers import cache as breakers
+from coordq.fleet.breakers import calls
+from coordq.fleet.breakers.bulkhead import Bulkhead
+from coordq.fleet.breakers.cache import BreakerCache, GuardOptions
+from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
+from coordq.fleet.breakers.local_state import LocalBreakerState
+from coordq.fleet.breakers.model import make_thresholds
+from coordq.fleet.supervisor import cache_invalidation
+
+T = TypeVar("T")
+REPORT_TIMEOUT_S: Final = 1.0
+"""For so long a call waits for the state of its breaker."""
+
+
+class Guard:
+    """Guards one call, see `guard`. Make a new one for each call."""
+
+    def __init__(self, breakers: BreakersAPI, options: GuardOptions) -> None:
+        self._breakers = breakers
+        self._options = options
+        self._token = ""
+        self._began_s = 0.0
+
+    def __enter__(self) -> None:
+        """Asks whether the call may be made. Raises BreakerOpen, BulkheadFull."""
+        options = self._options
+        bulkhead = self._breakers.bulkhead(options.subject)
+        if options.concurrency:
+            bulkhead.acquire(options.concurrency, options.wait_timeout)
+        try:
+            self._token = self._breakers.begin_call(options.subject)
+        except BaseException:
+            if options.concurrency:
+                bulkhead.release()
+            raise
+        self._began_s = monotonic()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Reports how the call ended."""
+        options = self._options
+        if options.concurrency:
+            self._breakers.bulkhead(options.subject).release()
+        took_s = monotonic() - self._began_s
+        self._breakers.end_call(options.subject, options.failed(kind), took_s, self._token)
+
+
+class BreakersAPI(APIBase):
+    """Circuit breakers that a fleet shares, one for each subject of calls.
+
+    A subject is whatever is called: `agent:critic`, `openai`, `db:orders`. Its breaker exists from
+    the first call on. A closed breaker costs a report every half second, and one for each failed
+    call; its state is cached for a second. While Redis does not answer, calls are made, and Redis
+    is asked again every five seconds.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self.cache = BreakerCache()
+        self._bulkheads: dict[str, Bulkhead] = {}
+
+    def guard(
+        self,
+        subject: str,
+        *,
+        ignore: tuple[type[BaseException], ...] = (),
+        concurrency: int = 0,
+        wait_timeout: float = 0.0,
+    ) -> Guard:
+        """Guards one call: `with client.breakers.guard("openai"): ...`.
+
+        Any Exception that leaves the block counts as a failure of the subject.
+
+        ignore: exceptions that do not count.
+        concurrency: how many calls this process makes to the subject at once. 0: any number.
+        wait_timeout: seconds to wait when there are as many.
+
+        Raises InvalidInput (invalid-breaker, invalid-name). Entering the block raises BulkheadFull,
+        and BreakerOpen with `retry_after`.
+        """
+        return Guard(self, GuardOptions(subject, ignore, concurrency, wait_timeout))
+
+    def call(
+        self,
+        subject: str,
+        function: Callable[[], T],
+        *,
+        retries: int = 2,
+        delay: float = 0.1,
+        ignore: tuple[type[BaseException], ...] = (),
+        concurrency: int = 0,
+        wait_timeout: float = 0.0,
+    ) -> T:
+        """Makes a guarded call, and repeats it when it fails.
+
+        retries: how often. In ten seconds a process retries at most a fifth of its calls to a
+            subject, or three of them, so that failures do not cascade.
+        delay: seconds before the first retry. It doubles each time, and is randomized.
+        Other arguments are those of `guard`.
+
+        Raises the error of the last attempt. Exceptions in `ignore`, BreakerOpen and BulkheadFull
+        are not retried.
+        """
+        breakers.check_retries(retries, delay)
+        options = GuardOptions(subject, ignore, concurrency, wait_timeout)
+        budget = self.cache.budget(subject)
+        budget.count_call(monotonic())
+        for attempt in range(retries + 1):
+            try:
+                with Guard(self, options):
+                    return function()
+            except Exception as error:
+                if attempt == retries or isinstance(error, (*ignore, *breakers.NOT_MADE)):
+                    raise
+                if not budget.may_retry(monotonic()):
+                    raise
+            sleep(breakers.pause_s(delay, attempt))
+        raise AssertionError
+
+    # -- look and change -----------------------------------------------------------------------
+
+    def list(self) -> tuple[BreakerView, ...]:
+        """Returns up to 1,000 breakers, the most recently changed first."""
+        return self._engine.run(calls.get_breakers())
+
+    def get(self, subject: str) -> BreakerView:
+        """Returns one breaker as it is now. Raises NotFound (breaker-not-found)."""
+        (view,) = self._engine.run(calls.get_breakers(subject))
+        if not view.known:
+            found = self.list()
+            names = ", ".join(one.subject for one in found[:20]) or "none yet"
+            raise NotFound(
+                f"There is no breaker for {subject!r}; there are: {names}.",
+                code="breaker-not-found",
+                subject=subject,
+            )
+        seen: BreakerView = view
+        return seen
+
+    def states(self, *subjects: str) -> dict[str, str]:
+        """Returns the state of each subject: closed, open, or half-open when a call may be tried.
+
+        An unknown subject is closed.
+        """
+        return read_states(self._engine, subjects)
+
+    def set(self, subject: str, **thresholds: Any) -> BreakerView:
+        """Gives a breaker its own thresholds. What is left out has the default.
+
+        It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
+        calls and the share `failure_rate` (0.5) have failed, or the share `slow_rate` (0.8) took
+        longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
+        calls. Raises InvalidInput (invalid-breaker, invalid-name).
+        """
+        return self._set_thresholds(subject, thresholds)
+
+    def _set_thresholds(self, subject: str, given: dict[str, Any] | None) -> BreakerView:
+        """Gives a breaker its own thresholds, or with None the default ones."""
+        with cache_invalidation.BREAKERS.changing():
+            self._engine.run(
+                calls.set_thresholds(subject, None if given is None else make_thresholds(**given))
+            )
+        (view,) = self._engine.run(calls.get_breakers(subject))
+        seen: BreakerView = view
+        return seen
+
+    def unset(self, subject: str) -> BreakerView:
+        """Gives a breaker the default thresholds again."""
+        return self._set_thresholds(subject, None)
+
+    def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
+        """Opens a breaker until `reset`. This process follows at once, others within a second."""
+        return self._force(subject, "open", by=by, reason=reason)
+
+    def _force(self, subject: str, what: str, *, by: str, reason: str) -> BreakerView:
+        """Opens or closes a breaker, or lets it follow its calls again."""
+        if what == "reset":
+            self.get(subject)
+        with cache_invalidation.BREAKERS.changing():
+            self._engine.run(calls.override(subject, what, by=by, reason=reason))
+        (view,) = self._engine.run(calls.get_breakers(subject))
+        seen: BreakerView = view
+        return seen
+
+    def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
+        """Closes a breaker until `reset`, however many calls fail."""
+        return self._force(subject, "closed", by=by, reason=reason)
+
+    def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
+        """Closes a breaker and clears its counters; then it follows its calls again.
+
+        Raises NotFound (breaker-not-found).
+        """
+        return self._force(subject, "reset", by=by, reason=reason)
+
+    # -- for guards and workers ----------------------------------------------------------------
+
+    def bulkhead(self, subject: str) -> Bulkhead:
+        """Returns the bulkhead of a subject in this process."""
+        with self.cache.lock:
+            return self._bulkheads.setdefault(subject, Bulkhead(subject))
+
+    def begin_call(self, subject: str) -> str:
+        """Asks whether a call may be made. Returns the token of a probe, else "".
+
+        Raises BreakerOpen.
+        """
+        state = self.cache.state(subject)
+        with self.cache.lock:
+            if not state.should_ask_redis(monotonic()):
+                return ""
+            report = state.take_report()
+        reply = self._report(state, report, ask=True)
+        with self.cache.lock:
+            if reply is None:
+                state.admit_without_redis(monotonic())
+                return ""
+            return state.admit(reply, monotonic())
+
+    def end_call(
+        self,
+        subject: str,
+        failed: bool | None,  # noqa: FBT001
+        took_s: float,
+        token: str,
+    ) -> None:
+        """Counts a call that has ended. failed: None if that says nothing about the subject."""
+        state = self.cache.state(subject)
+        with self.cache.lock:
+            now = False
+            if failed is not None:
+                now = state.count_call(failed=failed, took_s=took_s, now_s=monotonic())
+            if not (now or token):
+                return
+            outcome = "none" if failed is None else "good"
+            if failed or (failed is not None and state.is_slow(took_s)):
+                outcome = "bad"
+            report = state.take_report(token, outcome if token else "none")
+        self._report(state, report)
+
+    def needs_refresh(self, subject: str) -> bool:
+        """Returns whether `refresh` is due before the next call."""
+        state = self.cache.state(subject)
+        with self.cache.lock:
+            return state.is_stale(monotonic())
+
+    def refresh(self, subject: str) -> str:
+        """Updates the cached state for a call that is made in any case. Returns its token."""
+        state = self.cache.state(subject)
+        with self.cache.lock:
+            report = state.take_report()
+        reply = self._report(state, report, ask=True)
+        with self.cache.lock:
+            if reply is None:
+                state.reply = None
+                return ""
+        return reply.token
+
+    def flush(self) -> None:
+        """Sends reports that are held back. Closing a client does so, too."""
+        for state in self.cache.all_states():
+            with self.cache.lock:
+                report = state.take_report()
+            if report != CallReport() and self._report(state, report) is None:
+                return
+
+    def _report(
+        self, state: LocalBreakerState, report: CallReport, *, ask: bool = False
+    ) -> BreakerReply | None:
+        """Caches the reply. Returns None when Redis does not answer: calls go on without it."""
+        began_s = monotonic()
+        try:
+            with time_limit(REPORT_TIMEOUT_S):
+                reply = self._engine.run(calls.record_calls(state.subject, report, ask=ask))
+        except (ReadOnly, RedisUnreachable, TimeoutError):
+            with self.cache.lock:
+                state.mark_redis_unreachable(report, monotonic())
+            return None
+        with self.cache.lock:
+            state.update(reply, monotonic())
+            state.asked_s = began_s
+        return reply
+
+
+def read_states(engine: Engine, subjects: Sequence[str]) -> dict[str, str]:
+    """Reads the state that a caller would meet now, by subject.
+
+    A state that an operator has forced counts. A breaker that was open for long enough is
+    half-open: it waits for a probe, and callers that skipped it would skip it forever.
+    """
+    if not subjects:
+        return {}
+    found = engine.run(calls.get_breakers(*subjects))
+    return {one.subject: one.forced or _due(one) for one in found}
+
+
+def _due(view: BreakerView) -> str:
+    return "half-open" if view.state == "open" and not view.wait_ms else view.state

@@ -1,0 +1,225 @@
+"""Operations on circuit breakers, on shard 0. lua/lib/breaker.lua decides their state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import new_id
+from coordq.base.number_validation import is_whole
+from coordq.base.untrusted_data import count_or_zero
+from coordq.base.wording import one_line
+from coordq.engine.call import Call
+from coordq.errors import InvalidInput, InvalidOption
+from coordq.fleet.breakers.model import Thresholds, check_subject, read_thresholds
+
+STATES: Final = ("closed", "open", "half-open")
+OVERRIDES: Final = ("open", "closed", "reset")
+PROBE_TIMEOUT_MS: Final = 60_000
+"""A probe without a result is given up after this time, and another call may be tried."""
+AMOUNT_MAX: Final = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class CallReport:
+    """Counts of the calls since the last report."""
+
+    calls: int = 0
+    failures: int = 0
+    slow: int = 0
+    """Slow calls, failed or not."""
+    rejected: int = 0
+    """Calls that were not allowed."""
+    token: str = ""
+    """The token of a probe, if one is among them."""
+    outcome: str = "none"
+    """The result of the probe: good, bad, or none if it says nothing about the subject."""
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerReply:
+    """The reply to a report."""
+
+    state: str
+    forced: str
+    """open or closed when an operator has set it, else ""."""
+    wait_ms: int
+    """How long until the breaker should be checked again."""
+    allowed: bool
+    """Whether the requested call is allowed."""
+    token: str
+    """Identifies a probe, to be reported with its result."""
+    thresholds: Thresholds
+
+    @property
+    def closed(self) -> bool:
+        """Whether all calls are allowed."""
+        return self.allowed and not self.token
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerView:
+    """The state of a breaker."""
+
+    subject: str
+    known: bool
+    """Whether Redis has an entry for it; if not, it is closed."""
+    state: str
+    """closed: calls are allowed. open: they are not. half-open: some are tried."""
+    forced: str
+    """open or closed when an operator has set it, else ""."""
+    wait_ms: int
+    """How long an open breaker stays open."""
+    since_ms: int
+    """When its state changed, in milliseconds since 1970; 0: never."""
+    opened: int
+    """How often it has opened."""
+    calls: int
+    """Calls in the window."""
+    failures: int
+    slow: int
+    total_calls: int
+    """Calls since its first one."""
+    total_failures: int
+    total_slow: int
+    rejected: int
+    probes_succeeded: int
+    """Successful probes of a half-open breaker."""
+    probes_running: int
+    """Probes in progress."""
+    has_own_thresholds: bool
+    """Whether it has thresholds of its own."""
+    thresholds: Thresholds
+    set_by: str
+    """The operator that set its state."""
+    reason: str
+    """The reason for its state."""
+
+    def to_json(self) -> dict[str, Any]:
+        """The fields, with the counts of the window and in total grouped."""
+        return {
+            "subject": self.subject,
+            "state": self.state,
+            "forced": self.forced,
+            "wait_ms": self.wait_ms,
+            "since_ms": self.since_ms,
+            "opened": self.opened,
+            "window": {"calls": self.calls, "failures": self.failures, "slow": self.slow},
+            "total": {
+                "calls": self.total_calls,
+                "failures": self.total_failures,
+                "slow": self.total_slow,
+                "rejected": self.rejected,
+            },
+            "probes_succeeded": self.probes_succeeded,
+            "probes_running": self.probes_running,
+            "has_own_thresholds": self.has_own_thresholds,
+            "thresholds": self.thresholds.to_json(),
+            "set_by": self.set_by,
+            "reason": self.reason,
+        }
+
+
+def record_calls(
+    subject: str,
+    report: CallReport | None = None,
+    *,
+    ask: bool = False,
+    probe_timeout_ms: int = PROBE_TIMEOUT_MS,
+) -> Call[BreakerReply]:
+    """Report calls, and ask whether the next one is allowed.
+
+    A report that is repeated after a lost reply counts once, and gets the same probe.
+    """
+    counts = report or CallReport()
+    for field in ("calls", "failures", "slow", "rejected"):
+        amount = getattr(counts, field)
+        if not is_whole(amount, 0, AMOUNT_MAX):
+            raise InvalidInput(
+                f"{field}={amount!r}: give a whole number.", code="invalid-breaker", field=field
+            )
+    args = (
+        check_subject(subject),
+        new_id(),
+        counts.calls,
+        counts.failures,
+        counts.slow,
+        counts.rejected,
+        counts.token,
+        counts.outcome,
+        int(ask),
+        probe_timeout_ms,
+    )
+    return Call("breakers/record_calls", 0, args, _answer)
+
+
+def _answer(reply: Any) -> BreakerReply:
+    state, forced, wait_ms, allowed, token, thresholds = reply
+    return BreakerReply(
+        state.decode(errors="replace"),
+        forced.decode(errors="replace"),
+        wait_ms,
+        allowed == 1,
+        token.decode(errors="replace"),
+        read_thresholds(thresholds),
+    )
+
+
+def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[bool]:
+    """Open or close a breaker until it is reset; returns whether that changed anything.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
+    if state not in OVERRIDES:
+        raise InvalidOption(f"state={state!r}: use one of {', '.join(OVERRIDES)}.", option="state")
+    for option, text in (("by", by), ("reason", reason)):
+        if not isinstance(text, str):
+            raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+    args = (check_subject(subject), state, one_line(by) or "-", one_line(reason))
+    return Call("breakers/override", 0, args, lambda reply: reply == 1)
+
+
+def set_thresholds(subject: str, thresholds: Thresholds | None) -> Call[bool]:
+    """Set the thresholds of a breaker; None resets them to the defaults."""
+    text = "" if thresholds is None else thresholds.to_text()
+    return Call("breakers/set", 0, (check_subject(subject), text), lambda reply: reply == 1)
+
+
+def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
+    """Read breakers; without names all, up to 1,000, last used first."""
+    for subject in subjects:
+        check_subject(subject)
+    return Call("breakers/get", 0, subjects, lambda reply: tuple(_view(*one) for one in reply))
+
+
+def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:
+    wait_ms, since, opened, window, totals, good, tried, own, thresholds, who, why = rest
+    calls, failures, slow = (count_or_zero(each) for each in window)
+    all_calls, all_failures, all_slow, refused = (count_or_zero(each) for each in totals)
+    return BreakerView(
+        subject=subject.decode(errors="replace"),
+        known=known == 1,
+        state=state.decode(errors="replace"),
+        forced=forced.decode(errors="replace"),
+        wait_ms=wait_ms,
+        since_ms=count_or_zero(since),
+        opened=count_or_zero(opened),
+        calls=calls,
+        failures=failures,
+        slow=slow,
+        total_calls=all_calls,
+        total_failures=all_failures,
+        total_slow=all_slow,
+        rejected=refused,
+        probes_succeeded=count_or_zero(good),
+        probes_running=tried,
+        has_own_thresholds=own == 1,
+        thresholds=read_thresholds(thresholds),
+        set_by=who.decode(errors="replace"),
+        reason=why.decode(errors="replace"),
+    )
+
+
+def breaker_subject(agent: str) -> str:
+    """Returns the subject of an agent's breaker."""
+    return f"agent:{agent}"

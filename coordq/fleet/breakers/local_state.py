@@ -1,0 +1,150 @@
+"""What one process knows of a circuit breaker, so that most calls need no round trip.
+
+A closed breaker is trusted for a second, so every process learns of a change within a second of its
+next call. Failures are reported at once, successes in batches: half a second later at most, with
+the next call. An open breaker is trusted until calls may be tried, and checked about once a second,
+since an operator may have closed it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from coordq.base.durations import format_duration
+from coordq.errors import BreakerOpen
+from coordq.fleet.breakers.calls import AMOUNT_MAX, BreakerReply, CallReport
+from coordq.fleet.supervisor import cache_invalidation
+
+TRUST_S: Final = 1.0
+"""How long a reply is trusted."""
+RETRY_REDIS_S: Final = 5.0
+"""How long an unreachable Redis is not asked again."""
+BATCH_S: Final = 0.5
+"""How long successes are collected."""
+BATCH_MAX: Final = 100
+
+
+@dataclass(slots=True)
+class LocalBreakerState:
+    """The local state for one subject. Not thread-safe.
+
+    The owner holds a lock, but not during calls to Redis.
+    """
+
+    subject: str
+    reply: BreakerReply | None = None
+    updated_s: float = float("-inf")
+    asked_s: float = float("inf")
+    """When the last call began that Redis has answered."""
+    check_again_s: float = float("-inf")
+    """When a breaker that is not closed should be checked again."""
+    redis_retry_s: float = float("-inf")
+    pending: CallReport = field(default_factory=CallReport)
+    pending_since_s: float = float("inf")
+
+    def should_ask_redis(self, now_s: float) -> bool:
+        """Whether Redis has to be asked before the next call; if not, the call is allowed.
+
+        While one caller asks, others use the last reply. Raises BreakerOpen when the call is not
+        allowed.
+        """
+        if self.is_stale(now_s):
+            return True
+        if self.reply is None or self.reply.closed:
+            return False
+        raise self.reject(self.check_again_s - now_s)
+
+    def is_stale(self, now_s: float) -> bool:
+        """Whether the last reply is outdated. The caller then has to ask Redis.
+
+        Only one caller gets True, unless this process has changed a breaker since.
+        """
+        answer = self.reply
+        old = now_s - self.updated_s >= TRUST_S or cache_invalidation.BREAKERS.changed_since(
+            self.asked_s
+        )
+        stale = old and now_s >= self.redis_retry_s
+        if answer is not None and not answer.closed:
+            # a probe was granted to one caller; the next caller needs its own
+            stale = stale or bool(answer.token) or now_s >= self.check_again_s
+        if stale:
+            self.updated_s = now_s
+        return stale
+
+    def reject(self, wait_s: float) -> BreakerOpen:
+        """Count a call that is not allowed, and return the error to raise."""
+        self.pending = replace(self.pending, rejected=self.pending.rejected + 1)
+        answer = self.reply
+        state = answer.state if answer is not None else "open"
+        who = ", opened by an operator" if answer is not None and answer.forced else ""
+        left_s = max(0.0, wait_s)
+        return BreakerOpen(
+            f"{self.subject} is not called: its circuit breaker is {state}{who}. Try again in "
+            f"{format_duration(left_s * 1000)}, or see `coordq fleet breaker show {self.subject}`.",
+            subject=self.subject,
+            state=state,
+            retry_after=round(left_s, 3),
+        )
+
+    def update(self, reply: BreakerReply, now_s: float) -> None:
+        """Take over the reply to a report."""
+        self.reply, self.updated_s = reply, now_s
+        self.check_again_s = now_s + reply.wait_ms / 1000
+
+    def admit(self, reply: BreakerReply, now_s: float) -> str:
+        """Take over the reply to a request; returns the token of the call. Raises BreakerOpen."""
+        self.update(reply, now_s)
+        if not reply.allowed:
+            raise self.reject(reply.wait_ms / 1000)
+        return reply.token
+
+    def mark_redis_unreachable(self, report: CallReport, now_s: float) -> None:
+        """Note that Redis is unreachable, and keep the report for later."""
+        pending = self.pending
+        self.pending = CallReport(
+            pending.calls + report.calls,
+            pending.failures + report.failures,
+            pending.slow + report.slow,
+            pending.rejected + report.rejected,
+        )
+        self.redis_retry_s = now_s + RETRY_REDIS_S
+
+    def admit_without_redis(self, now_s: float) -> None:
+        """Decide without Redis: a call is allowed unless the breaker was open a moment ago.
+
+        A breaker protects what is called, and must not be another point of failure. Raises
+        BreakerOpen.
+        """
+        if self.reply is None or self.reply.closed:
+            return
+        if now_s < self.check_again_s:
+            raise self.reject(self.check_again_s - now_s)
+        self.reply = None
+
+    def count_call(self, *, failed: bool, took_s: float, now_s: float) -> bool:
+        """Count a call that has ended; returns whether to report now."""
+        slow = self.is_slow(took_s)
+        pending = self.pending
+        self.pending = replace(
+            pending,
+            calls=min(pending.calls + 1, AMOUNT_MAX),
+            failures=min(pending.failures + failed, AMOUNT_MAX),
+            slow=min(pending.slow + slow, AMOUNT_MAX),
+        )
+        self.pending_since_s = min(self.pending_since_s, now_s)
+        if now_s < self.redis_retry_s:
+            return False
+        late = now_s - self.pending_since_s >= BATCH_S or self.pending.calls >= BATCH_MAX
+        return failed or slow or late
+
+    def is_slow(self, took_s: float) -> bool:
+        """Whether a call counts as slow."""
+        slow_s = self.reply.thresholds.slow if self.reply is not None else 0.0
+        return bool(slow_s) and took_s > slow_s
+
+    def take_report(self, token: str = "", outcome: str = "none") -> CallReport:
+        """The report to send now; the counts start again."""
+        report = replace(self.pending, token=token, outcome=outcome)
+        self.pending, self.pending_since_s = CallReport(), float("inf")
+        return report

@@ -1,0 +1,120 @@
+"""The thresholds of a circuit breaker: when it opens, and how it closes again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.json_fields import JSONFields
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, is_whole
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidInput
+
+_BOUNDS: Final[dict[str, tuple[float, float]]] = {
+    "failures": (1, 1_000_000),
+    "failure_rate": (0, 1),
+    "min_calls": (1, 1_000_000),
+    "slow": (0, 3600),
+    "slow_rate": (0.01, 1),
+    "window": (1, 3600),
+    "recovery": (0.1, 86_400),
+    "probes": (1, 100),
+}
+_WHOLE: Final = ("failures", "min_calls", "probes")
+
+
+@dataclass(frozen=True, slots=True)
+class Thresholds(JSONFields):
+    """A breaker opens when `failures` and `failure_rate` are both reached, or `slow_rate` is."""
+
+    failures: int = 5
+    """Failed calls in the window."""
+    failure_rate: float = 0.5
+    """The share of failed calls in the window; 0: only their number counts."""
+    min_calls: int = 5
+    """With fewer calls in the window the breaker does not open."""
+    slow: float = 0.0
+    """Calls that take longer are slow, in seconds; 0: none are."""
+    slow_rate: float = 0.8
+    """The share of slow calls in the window that opens the breaker."""
+    window: float = 60.0
+    """Length of the window in seconds; it slides by tenths."""
+    recovery: float = 30.0
+    """How many seconds the breaker stays open before calls are tried."""
+    probes: int = 3
+    """How many calls are tried then; all must succeed to close the breaker."""
+
+    def __post_init__(self) -> None:
+        for name, (least, most) in _BOUNDS.items():
+            value: object = getattr(self, name)
+            if not (is_whole if name in _WHOLE else is_number)(value, least, most):
+                whole = "a whole number" if name in _WHOLE else "a number"
+                raise InvalidInput(
+                    f"{name}={value!r}: give {whole} from {least:g} to {most:,g}.",
+                    code="invalid-breaker",
+                    field=name,
+                )
+
+    def to_text(self) -> str:
+        """The text that Redis stores, see lua/lib/breaker.lua."""
+        numbers = (
+            self.failures,
+            self.failure_rate,
+            self.min_calls,
+            self.slow * 1000,
+            self.slow_rate,
+            round(self.window * 1000),
+            round(self.recovery * 1000),
+            self.probes,
+        )
+        return " ".join(f"{number:.15g}" for number in numbers)
+
+    def describe(self) -> str:
+        """A description: `5 failures and 50% of 5 calls in 1m; 30s open, 3 probes`."""
+        share = f" and {self.failure_rate:.0%} of" if self.failure_rate else " of at least"
+        times = (self.window, self.recovery, self.slow)
+        window, recovery, limit = (format_duration(seconds * 1000) for seconds in times)
+        slow = f", or {self.slow_rate:.0%} slower than {limit}" if self.slow else ""
+        return (
+            f"{self.failures} failures{share} {self.min_calls} calls in {window}{slow}; "
+            f"{recovery} open, {self.probes} probes"
+        )
+
+
+def make_thresholds(**given: Any) -> Thresholds:
+    """Make thresholds from the arguments of a caller. Raises InvalidInput (invalid-breaker)."""
+    known = [one.name for one in fields(Thresholds)]
+    for field in given:
+        if field not in known:
+            raise InvalidInput(
+                f"A breaker has no threshold {field!r}; there are: {', '.join(known)}"
+                f"{did_you_mean(field, known)}",
+                code="invalid-breaker",
+                field=field,
+            )
+    return Thresholds(**given)
+
+
+def read_thresholds(text: bytes) -> Thresholds:
+    """Parse the text of Redis; the defaults when coordq did not write it."""
+    try:
+        failures, rate, least, slow, slow_rate, window, recovery, probes = map(float, text.split())
+        return Thresholds(
+            failures=int(failures),
+            failure_rate=rate,
+            min_calls=int(least),
+            slow=slow / 1000,
+            slow_rate=slow_rate,
+            window=window / 1000,
+            recovery=recovery / 1000,
+            probes=int(probes),
+        )
+    except (ValueError, OverflowError):
+        return Thresholds()
+
+
+def check_subject(subject: object) -> str:
+    """`subject` itself when it is a valid name for what is called, such as `agent:critic`."""
+    return check_name("subject", subject)

@@ -1,0 +1,68 @@
+"""Retry budgets limit retries to a share of the calls, so that failures do not cascade.
+
+When everything fails, three attempts per caller would triple the load on the failing service. With
+a budget the load grows by a fifth.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from threading import Lock
+from typing import Final
+
+from coordq.base.number_validation import is_number, is_whole
+from coordq.errors import InvalidInput
+
+WINDOW_S: Final = 10.0
+SLICE_S: Final = 1.0
+
+
+class RetryBudget:
+    """The retry budget of one process for one subject. Thread-safe.
+
+    share: retries in ten seconds, as a share of the calls. floor: how many retries are always
+    allowed in ten seconds. Raises InvalidInput (invalid-breaker).
+    """
+
+    __slots__ = ("_floor", "_lock", "_share", "_slices")
+
+    def __init__(self, share: float = 0.2, min_retries: int = 3) -> None:
+        if not is_number(share, 0, 1):
+            raise InvalidInput(
+                f"share={share!r}: give a share from 0 to 1.", code="invalid-breaker", field="share"
+            )
+        if not is_whole(min_retries, 0, 1000):
+            raise InvalidInput(
+                f"min_retries={min_retries!r}: give a whole number of retries up to 1000.",
+                code="invalid-breaker",
+                field="floor",
+            )
+        self._share = share
+        self._floor = min_retries
+        self._slices: deque[list[float]] = deque()
+        self._lock = Lock()
+
+    def count_call(self, now_s: float) -> None:
+        """Count a call that is no retry. now_s: a monotonic clock."""
+        with self._lock:
+            self._slice(now_s)[1] += 1
+
+    def may_retry(self, now_s: float) -> bool:
+        """Whether a retry is allowed now; if so, it is counted."""
+        with self._lock:
+            latest = self._slice(now_s)
+            calls = sum(each[1] for each in self._slices)
+            retries = sum(each[2] for each in self._slices)
+            if retries + 1 > max(self._floor, self._share * calls):
+                return False
+            latest[2] += 1
+            return True
+
+    def _slice(self, now_s: float) -> list[float]:
+        """The counts of this second: [start, calls, retries]; old ones are dropped."""
+        start = now_s - now_s % SLICE_S
+        while self._slices and self._slices[0][0] <= start - WINDOW_S:
+            self._slices.popleft()
+        if not self._slices or self._slices[-1][0] < start:
+            self._slices.append([start, 0, 0])
+        return self._slices[-1]

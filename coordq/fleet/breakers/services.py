@@ -1,0 +1,102 @@
+"""Reports to circuit breakers how runs end, for agents that ask for it: `Agent(breaker=True)`.
+
+A task runs whatever the state of the breaker: it was claimed, and somebody waits for it. The
+breaker only affects who gets the next one, through recommendations, load balancing and routing. So
+no run waits for a breaker: its state is read while the task runs, and the outcome reported after.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.clock import monotonic
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidArguments
+from coordq.fleet.breakers.api import AsyncBreakersAPI
+from coordq.work.handlers.handler import Handler
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor.outcomes import read_error
+from coordq.work.worker.executor.task_runner import TaskExecutorProtocol
+
+BLAMELESS: Final = (
+    "rejected",
+    "invalid-arguments",
+    "input-not-found",
+    "cancelled",
+    "deadline",
+)
+"""Reasons, up to a colon, that are the fault of the task or of its sender, not of the agent."""
+
+
+class BreakerReporter:
+    """Wraps an executor: runs its tasks, and reports how they end."""
+
+    def __init__(
+        self,
+        executor: TaskExecutorProtocol,
+        handlers: Mapping[str, Handler],
+        engine: AsyncEngine,
+    ) -> None:
+        self._executor = executor
+        self._breakers = AsyncBreakersAPI(engine)
+        self._subjects = {
+            name: f"agent:{handler.agent.name}"
+            for name, handler in handlers.items()
+            if handler.agent.breaker
+        }
+        """Breakers by task name."""
+        self._reports = BackgroundTasks()
+
+    async def run(self, claim: Any, /) -> TaskOutcome | None:
+        """Run a claim as the executor does, and report the outcome."""
+        subject = self._subjects.get(claim.name)
+        if subject is None:
+            return await self._executor.run(claim)
+        news = None
+        if self._breakers.needs_refresh(subject):
+            news = self._reports.start(self._breakers.refresh(subject))
+        began_s, outcome = monotonic(), None
+        try:
+            outcome = await self._executor.run(claim)
+        finally:
+            failed, took_s = counts_as_failure(outcome), monotonic() - began_s
+            self._reports.start(self._report(subject, news, failed, took_s))
+        return outcome
+
+    def cancel(self, member: str, reason: Any, /) -> Any:
+        """Cancel as the executor does."""
+        return self._executor.cancel(member, reason)
+
+    async def refuse(self, claim: Any, error: InvalidArguments, /) -> TaskOutcome:
+        """Refuse as the executor does; no report, as a missing input is not the agent's fault."""
+        return await self._executor.refuse(claim, error)
+
+    async def close(self) -> None:
+        """Wait until all outcomes are reported. To be called after all runs."""
+        await self._reports.wait()
+        await self._breakers.flush()
+
+    async def _report(
+        self,
+        subject: str,
+        news: asyncio.Task[str] | None,
+        has_failed: bool | None,  # noqa: FBT001 - as `end_call` takes it
+        took_s: float,
+    ) -> None:
+        token = "" if news is None else await news
+        await self._breakers.end_call(subject, has_failed, took_s, token)
+
+
+def counts_as_failure(outcome: TaskOutcome | None) -> bool | None:
+    """Whether an outcome is a failure of the agent; None if it says nothing about the agent."""
+    if outcome is None:
+        return None
+    if outcome.kind == "succeeded":
+        return False
+    if outcome.kind not in {"failed", "retry"}:
+        return None
+    reason = read_error(outcome.body).get("reason", "").partition(":")[0]
+    return None if reason in BLAMELESS else True

@@ -1,0 +1,117 @@
+# Generated from ../delivery.py by scripts/generate_sync_client.py: do not edit.
+"""A message that a subscription has received."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from coordq.fleet.bus.causal.clock import MissingMessage
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    redelivery_delay_ms,
+    settlements,
+)
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
+
+
+class Delivery:
+    """A received message. It is delivered again unless it is acknowledged in time."""
+
+    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
+
+    def __init__(self, subscription: Subscription, prefetched: PrefetchedMessage) -> None:
+        self._subscription = subscription
+        self._prefetched = prefetched
+        self._replies = 0
+        self._nonce = ""
+        self.message: Message = prefetched.message
+
+    @property
+    def entry(self) -> EntryAck:
+        """The entry that is acknowledged. For subscriptions."""
+        return self._prefetched.entry
+
+    @property
+    def body(self) -> Any:
+        """The body of the message."""
+        return self.message.body
+
+    @property
+    def topic(self) -> str:
+        """The topic or mailbox to which the message was sent."""
+        return self.message.channel
+
+    @property
+    def group(self) -> str:
+        """The consumer group that received it."""
+        return self.entry.given.group
+
+    @property
+    def missing(self) -> tuple[MissingMessage, ...]:
+        """In causal order: earlier messages that were lost or did not come in time."""
+        return self._prefetched.missing
+
+    def ack(self) -> None:
+        """Acknowledges the message: this group does not receive it again. Counts also when late."""
+        if self.entry.ack_one():
+            try:
+                self._subscription.ack(self.entry)
+            except BaseException:
+                self.entry.undo()
+                raise
+
+    def nack(self, delay: float | None = None, *, reason: str = "") -> None:
+        """Gives the message back. The group receives it again after `delay` seconds.
+
+        delay: by default a second, doubled with each delivery, at most a minute.
+        reason: stored with the message when this was its last delivery, and it is a dead letter.
+        """
+        ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
+        self._subscription.returned(self._prefetched)
+        self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
+
+    def reject(self, reason: str) -> None:
+        """Makes the message a dead letter of this group."""
+        self._settle("d", reason=" ".join(reason.split()))
+
+    def _settle(self, verdict: str, **more: Any) -> None:
+        if self.entry.finish():
+            try:
+                self._subscription.settle(settlements(verdict, [self.entry], **more))
+            except BaseException:
+                self.entry.undo()
+                raise
+
+    def extend_visibility(self) -> bool:
+        """Keeps the message for another visibility timeout. False: another consumer has it."""
+        return self._subscription.extend_visibility(self._prefetched)
+
+    def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
+        """Answers a question and acknowledges it. more: this is a part, and others follow.
+
+        Raises InvalidInput (invalid-message) when the message is no question.
+        """
+        self._reply(body, "part" if more else "last", sender)
+        if not more:
+            self.ack()
+
+    def reply_error(self, code: str, message: str, *, sender: str = "") -> None:
+        """Answers a question with an error, which raises AskFailed there, and acknowledges it."""
+        self._reply({"code": code, "message": message}, "error", sender)
+        self.ack()
+
+    def _reply(self, body: Any, how: str, sender: str) -> None:
+        self._replies += 1
+        self._nonce = self._nonce or uuid4().hex
+        self._subscription.reply(
+            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
+        )
+
+    def __repr__(self) -> str:
+        return f"Delivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

@@ -1,0 +1,245 @@
+# Generated from ../routed_send.py by scripts/generate_sync_client.py: do not edit.
+"""Sends a message to the agents that a text concerns, for both clients.
+
+The client makes a routing decision and runs `send_to_nearest`, until the message was sent to enough
+agents or nobody is left. Agents that cannot receive it are skipped, with the reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from coordq.engine.sync_engine import Engine
+from coordq.errors import AgentNotFound, ChannelFull, NoRoute, Refused
+from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents.directory import AWAY
+from coordq.fleet.agents.recommend import CLOSED, HALF_OPEN, HALF_OPEN_FACTOR, OPEN
+from coordq.fleet.bus import publishing, request_reply, topology_check
+from coordq.fleet.bus._sync.operations import publish_messages
+from coordq.fleet.bus.channel import mailbox
+from coordq.fleet.bus.routed_message import RoutedMessage, RoutedSendRequest, RoutedSendResult
+from coordq.fleet.topology.access import AccessView
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.publishing import PublishResult
+    from coordq.fleet.routing._sync.routing_context import RoutingContext
+    from coordq.fleet.routing.model import RouteCandidate, RouteDecision
+
+
+class RoutedSend:
+    """One message on its way. topology: None if it need not be checked."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        request: RoutedSendRequest,
+        context: RoutingContext,
+        topology: AccessView | None,
+    ) -> None:
+        self._engine = engine
+        self.request = request
+        self.among: Collection[str] | None = None
+        """The candidates for the next decision. None: all."""
+        self.result: RoutedSendResult | None = None
+        """None until it was sent."""
+        self._directory = context.directory
+        self._breakers = context.breakers
+        self._router = context.router.current
+        self._topology = topology
+        self._fallback = request.fallback or self._router.fallback or ""
+        self._sent: list[RoutedMessage] = []
+        self._skipped: dict[str, str] = {}
+        self._scores: dict[str, float] = {}
+        self._denied: dict[str, Refused] = {}
+        self._full: ChannelFull | None = None
+
+    def send_to_nearest(self, decision: RouteDecision) -> None:
+        """Sends to the nearest agents of a decision. where: namespace and number of shards.
+
+        If skipped agents may have hidden others, `among` names the candidates of the next decision.
+        Raises NoRoute, Refused (topology-denied), ChannelFull when nobody could receive the
+        message.
+        """
+        self._load_candidates(decision)
+        while len(self._sent) < self.request.top:
+            candidates = self._candidates(decision)[: self.request.top - len(self._sent)]
+            stale = self._breakers.stale(one.route for one in candidates)
+            if stale:
+                self._breakers.ask(stale)
+                continue
+            if not candidates:
+                break
+            for one in candidates:
+                self._send(one, decision)
+        if len(self._sent) < self.request.top and self._may_have_more_candidates(decision):
+            done = self._done
+            self.among = [name for name in self._router.routes if name not in done]
+            if self.among:
+                return
+        if not self._sent:
+            self._fall_back(decision)
+        least = min(-2.0 if one.score is None else one.score for one in self._sent)
+        self.result = RoutedSendResult(
+            sent=tuple(self._sent),
+            fallback=self._sent[0].score is None,
+            skipped={
+                name: why for name, why in self._skipped.items() if self._scores[name] >= least
+            },
+            decision=decision,
+        )
+
+    @property
+    def _done(self) -> set[str]:
+        return {one.to for one in self._sent} | set(self._skipped)
+
+    def _load_candidates(self, decision: RouteDecision) -> None:
+        """Updates the directory if it does not know a candidate."""
+        if any(self._directory.get(one.route) is None for one in decision.candidates):
+            update_directory(self._engine, self._directory)
+
+    def _near(self, one: RouteCandidate) -> bool:
+        least = one.threshold if self.request.threshold is None else self.request.threshold
+        return one.score >= least and not one.negated
+
+    def _may_have_more_candidates(self, decision: RouteDecision) -> bool:
+        """Returns whether there may be others that are similar enough."""
+        from coordq.fleet.routing.router import TOP_MAX
+
+        found = decision.candidates
+        return len(found) >= TOP_MAX and self._near(found[-1])
+
+    def _candidates(self, decision: RouteDecision) -> list[RouteCandidate]:
+        """Returns candidates that are similar enough and can receive it, best first.
+
+        Skips the others.
+        """
+        done = self._done
+        candidates = []
+        for one in decision.candidates:
+            if not self._near(one) or one.route in done:
+                continue
+            self._scores[one.route] = one.score
+            why = self._obstacle(one.route)
+            if why:
+                self._skipped[one.route] = why
+            else:
+                candidates.append(one)
+        return sorted(candidates, key=self._rank)
+
+    def _rank(self, one: RouteCandidate) -> float:
+        return -one.score * (HALF_OPEN_FACTOR if self._state(one.route) == HALF_OPEN else 1.0)
+
+    def _state(self, agent: str) -> str:
+        return self._breakers.states.get(agent, CLOSED)
+
+    def _obstacle(self, route: str) -> str:
+        """Returns why nothing can be sent to a route; "" if it can."""
+        agent = self._directory.get(route)
+        if agent is None:
+            return "" if _is_topic(route) else "no agent of this name is registered"
+        if route == self.request.sender:
+            return "it is the sender"
+        if agent.state == AWAY and agent.stand_in is None:
+            return "it is offline and has no stand-in"
+        if self._state(route) == OPEN:
+            return f"its breaker, agent:{route}, is open"
+        allowed = self._topology.can_send(self.request.sender, route) if self._topology else None
+        if allowed is None or allowed:
+            return ""
+        self._denied[route] = Refused(
+            allowed.reason,
+            code="topology-denied",
+            sender=self.request.sender,
+            receiver=route,
+            version=allowed.version,
+        )
+        return allowed.reason
+
+    def _send(self, one: RouteCandidate, decision: RouteDecision) -> None:
+        try:
+            published = self._publish(one.route)
+        except AgentNotFound:
+            self._skipped[one.route] = "it has no mailbox"
+        except ChannelFull as error:
+            self._full = error
+            self._skipped[one.route] = "too many of its messages have not been acknowledged"
+        else:
+            if not published.receivers and not published.shed:
+                self._skipped[one.route] = "no group subscribes to this topic"
+                return
+            reasons = self._reasons(one, decision)
+            self._sent.append(RoutedMessage(one.route, *published, one.score, reasons))
+
+    def _publish(self, to: str) -> PublishResult:
+        channel = (
+            mailbox(to) if self._directory.get(to) is not None else request_reply.channel_of(to)
+        )
+        envelope = self.request.envelope
+        if self._topology is not None:
+            envelope = topology_check.allowed(self._topology, channel, envelope)
+        message = publishing.new_message(self._engine.shards, channel, self.request.body, envelope)
+        return (publish_messages(self._engine, [message], self.request.policy))[0]
+
+    def _reasons(self, one: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
+        agent = self._directory.get(one.route)
+        least = one.threshold if self.request.threshold is None else self.request.threshold
+        reasons = [f'{one.score:.2f} similar to "{one.phrase}"; at least {least:g} is needed']
+        if decision.cached == "similar":
+            reasons.append(
+                f"cached for a text with similarity {decision.similarity:.2f}, whose score it is"
+            )
+        if self._state(one.route) == HALF_OPEN:
+            reasons.append("its breaker is half open, so its score counts half")
+        if agent is not None and agent.state == AWAY and agent.stand_in is not None:
+            reasons.append(f"it is offline, and {agent.stand_in.by} stands in for it")
+        return tuple(reasons)
+
+    def _fall_back(self, decision: RouteDecision) -> None:
+        """Sends to the fallback.
+
+        Without one, raises the reason why nobody could receive the message.
+        """
+        if not self._fallback:
+            raise self._no_route(decision)
+        published = self._publish(self._fallback)
+        if not published.receivers and not published.shed:
+            raise self._no_route(
+                decision, f" Nor does any group subscribe to the fallback, {self._fallback}."
+            )
+        why = "no similar agent can receive it" if self._skipped else "no agent is similar enough"
+        if decision.negated and not self._skipped:
+            why = "the text says what is not wanted"
+        reasons = (f"{why}, and this is the fallback",)
+        self._sent.append(RoutedMessage(self._fallback, *published, None, reasons))
+
+    def _no_route(self, decision: RouteDecision, more: str = "") -> Exception:
+        if self._full is not None:
+            return self._full
+        denied = [error for name, error in self._denied.items() if name in self._skipped]
+        if denied and len(denied) == len(self._skipped):
+            return denied[0]
+        nearest = decision.candidates[0] if decision.candidates else None
+        if self._skipped:
+            name, why = next(iter(self._skipped.items()))
+            others = f", and {len(self._skipped) - 1} more" if len(self._skipped) > 1 else ""
+            text = f"No agent that is similar enough can receive it: {name}, because {why}{others}."
+        elif decision.negated:
+            text = "The text says what is not wanted, so no agent gets it. Give a fallback."
+        elif nearest is not None:
+            text = (
+                f"No agent is similar enough: {nearest.route} is nearest with {nearest.score:.2f}. "
+                "Give a fallback, lower the threshold, or describe the interests of agents better."
+            )
+        else:
+            text = "No agent has interests, so none is similar."
+        return NoRoute(
+            text + more,
+            nearest=nearest.route if nearest else None,
+            score=decision.score,
+            skipped=dict(self._skipped),
+        )
+
+
+def _is_topic(route: str) -> bool:
+    return "." in route or route.startswith(request_reply.TOPIC)

@@ -1,0 +1,523 @@
+"""`client.bus`: publish messages, ask questions, and subscribe to both."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Self
+from weakref import WeakKeyDictionary
+
+from coordq.base.blocking_waits import blocking_call_hook, waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import is_id, shard_of
+from coordq.base.number_validation import whole
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_batcher import AsyncBatcher
+from coordq.engine.async_concurrency import per_loop, sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.errors import ChannelFull, CoordqError, InvalidInput, NotFound
+from coordq.fleet.bus import operations, publishing, request_reply, topology_check
+from coordq.fleet.bus.async_reply_waiter import AsyncReplyWaiter
+from coordq.fleet.bus.calls import queries
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, explicit_settings
+from coordq.fleet.bus.calls.publish import Reply
+from coordq.fleet.bus.calls.queries import (
+    ChannelCapacity,
+    ChannelView,
+    DeliveryLogLine,
+    DeliveryReport,
+    GroupDelivery,
+    GroupView,
+    check_delivered,
+    get_open_deliveries,
+    search_delivery_log,
+)
+from coordq.fleet.bus.calls.question_cycle import order_resource
+from coordq.fleet.bus.causal import order as causal_order
+from coordq.fleet.bus.causal.clock import CausalContext
+from coordq.fleet.bus.causal.options import causal_options, check_context
+from coordq.fleet.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
+from coordq.fleet.bus.cycle_detector import CycleDetector
+from coordq.fleet.bus.dead_letters.api import AsyncBusDeadLettersAPI
+from coordq.fleet.bus.model import OutgoingMessage
+from coordq.fleet.bus.operations import publish_messages
+from coordq.fleet.bus.publishing import TIMEOUT_S, Item, OverflowPolicy, PublishResult
+from coordq.fleet.bus.subscriptions.async_subscription import AsyncSubscription
+from coordq.fleet.bus.subscriptions.group_member import GroupMember
+from coordq.fleet.bus.subscriptions.prefetch_buffer import PREFETCH, PrefetchBuffer
+from coordq.fleet.bus.subscriptions.received_messages import consumer_group, new_consumer_name
+from coordq.fleet.topology.access import AccessView
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.fleet.bus.routed_message import RoutedSendResult
+    from coordq.fleet.routing.api import AsyncRoutingAPI
+
+
+class AsyncBusAPI(AsyncAPIBase):
+    """The messages of a namespace."""
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        routing: AsyncRoutingAPI,
+        topology: Callable[[], Awaitable[AccessView]],
+    ) -> None:
+        super().__init__(engine)
+        self.dead_letters = AsyncBusDeadLettersAPI(engine)
+        self._routing = routing
+        self._topology = topology
+        self._batcher = per_loop(
+            lambda: AsyncBatcher(engine, publishing.PublishCalls(engine.shards))
+        )
+        self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
+        self._subscriptions: WeakKeyDictionary[AsyncSubscription, int] = WeakKeyDictionary()
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.routing, client.topology.view)
+
+    # -- publish -------------------------------------------------------------------------------
+
+    async def publish(
+        self,
+        topic: str,
+        body: Any,
+        /,
+        *,
+        on_full: str = "wait",
+        timeout: float | None = TIMEOUT_S,
+        once: bool = False,
+        causal: CausalContext | None = None,
+        **envelope: Any,
+    ) -> PublishResult:
+        """Publishes a message to a topic, for each consumer group that subscribes to it.
+
+        on_full: what happens when groups have not acknowledged enough. "wait" waits `timeout`
+            seconds for room (None: without limit), "reject" raises ChannelFull, "shed" removes
+            unread low-priority messages, and drops this one if that is not enough.
+        once: publishes nothing if a message with the same `id` went to this topic in the last five
+            minutes. Make the id with `derive_id` or coordq.new_id().
+        causal: this message depends on all that the context has sent or received. Subscriptions
+            with order="causal" receive it after those.
+
+        Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
+        causation_id, trace (a W3C traceparent), schema, id; expires: seconds or a timedelta after
+        which the message is not delivered; compress: True for a body of 4 KiB or more. In a
+        listener also max_hops, as in `ctx.publish`.
+
+        Raises InvalidInput (invalid-topic, invalid-message), InvalidOption, PayloadTooLarge,
+        ChannelFull, RedisFull, RedisUnreachable, and Refused (topology-denied) when `sender` is an
+        agent that may not send to the receiver.
+        """
+        policy = publishing.overflow_policy(on_full, timeout)
+        if once is not False:
+            policy = publishing.publish_once(policy, once, envelope.get("id"))
+        if topology_check.needs_topology_check(topic, envelope):
+            envelope = topology_check.allowed(await self._topology(), topic, envelope)
+        message = publishing.new_message(self._shards, topic, body, envelope)
+        if policy.once or causal is not None:
+            return (await self._publish([message], policy, causal))[0]
+        reply = await self._batcher.get().add((message, policy.mode))
+        if reply.full and policy.mode == "wait":
+            return (await self._publish([message], policy, None))[0]
+        return publishing.results([message], [reply], policy)[0]
+
+    async def publish_many(
+        self,
+        items: Iterable[Item],
+        /,
+        *,
+        on_full: str = "wait",
+        timeout: float | None = TIMEOUT_S,
+        causal: CausalContext | None = None,
+        **envelope: Any,
+    ) -> list[PublishResult]:
+        """Publishes `(topic, body)` or `(topic, body, envelope)` items in order, 500 in a call.
+
+        Arguments and errors are those of `publish`; `timeout` holds for each call. ChannelFull
+        names the ids of messages that found no room. All others are published; with `causal`, none
+        after the first that found no room.
+        """
+        policy = publishing.overflow_policy(on_full, timeout)
+        items = list(items)
+        if topology_check.any_needs_check(items, envelope):
+            items = [*topology_check.all_allowed(await self._topology(), items, envelope)]
+        messages = publishing.new_messages(self._shards, items, envelope)
+        return await self._publish(messages, policy, causal)
+
+    async def _publish(
+        self,
+        messages: Sequence[OutgoingMessage],
+        policy: OverflowPolicy,
+        causal: CausalContext | None,
+    ) -> list[PublishResult]:
+        if causal is None:
+            return await publish_messages(self._engine, messages, policy)
+        check_context(causal, once=policy.once)
+        async with causal.turn_async:
+            return await causal_order.publish_in_order(self._engine, messages, policy, causal)
+
+    def derive_id(self, channel: str, origin: str, key: str, /) -> str:
+        """Returns an id that is the same for the same arguments, for `publish(..., once=True)`.
+
+        channel: where the message is published. origin: the id of what it comes from, such as a
+        task. key: tells several messages of one origin apart. Raises InvalidInput (invalid-topic),
+        InvalidOption.
+        """
+        return publishing.derive_id(channel, origin, key, self._shards)
+
+    async def send(self, agent: str, body: Any, /, **options: Any) -> PublishResult:
+        """Sends a message to an agent's mailbox. Options and errors are those of `publish`.
+
+        Raises also AgentNotFound.
+        """
+        return await self.publish(mailbox(agent), body, **options)
+
+    async def broadcast(
+        self, body: Any, /, *, wait: float | timedelta | None = None, **options: Any
+    ) -> PublishResult:
+        """Sends a message to all agents that have a mailbox. Options are those of `publish`.
+
+        wait: seconds to wait until all have acknowledged it. Raises CoordqError
+            (delivery-incomplete), with the groups `@<agent>` that have not in `facts["missing"]`.
+            The message still waits for them.
+            Raises ChannelFull if it was shed.
+        """
+        wait_s = arguments.timeout("wait", wait)
+        published = await self.publish(BROADCAST, body, **options)
+        if wait_s is not None and published.shed:
+            raise ChannelFull(
+                "The broadcast was shed, so no agent has it: see who is behind with "
+                "`coordq bus list`.",
+                channel=BROADCAST,
+                ids=[published.id],
+            )
+        if wait_s is not None and published.receivers:
+            check_delivered(await self.delivery(published.id, wait=wait_s))
+        return published
+
+    async def delivery(
+        self, message_id: str, /, *, wait: float | timedelta | None = None
+    ) -> DeliveryReport:
+        """Returns which groups have acknowledged a message, hold it, or have given it up.
+
+        wait: seconds to wait at most until each group has acknowledged it or given it up.
+
+        A shard remembers about its last 50,000 messages, for a day. Raises NotFound
+        (message-not-found) for others, for turns of sessions, and for messages without receivers;
+        InvalidInput (invalid-message).
+        """
+        deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
+        report = await self._delivery(message_id)
+        if wait and not report.ended:
+            with waiting(), blocking_call_hook.get()():
+                while not report.ended and (left_s := deadline - monotonic()) > 0:
+                    await sleep(min(pause_s, left_s))
+                    pause_s = min(2 * pause_s, 0.25)
+                    report = await self._delivery(message_id)
+        return report
+
+    async def _delivery(self, message_id: str) -> DeliveryReport:
+        """Reads what became of a message.
+
+        Raises InvalidInput (invalid-message), NotFound (message-not-found).
+        """
+        if not isinstance(message_id, str) or not is_id(message_id):
+            raise InvalidInput(
+                f"{message_id!r:.60} is not an id: give `publish(...).id`.", code="invalid-message"
+            )
+        for offset in range(self._shards):  # an id that the publisher chose may name another shard
+            shard = (shard_of(message_id) + offset) % self._shards
+            lines = await self._read_delivery_log(shard, message_id)
+            while lines:
+                states = await self._group_deliveries(shard, lines)
+                # A group that has given it up meanwhile looks as if it had acknowledged it.
+                before, lines = lines, await self._read_delivery_log(shard, message_id)
+                if lines == before:
+                    return DeliveryReport(message_id, lines[-1].place[1:], states)
+        raise NotFound(
+            f"There is no record of message {message_id}. Check the id: a shard remembers about "
+            "its last 50,000 messages for a day, but no turns of sessions, and none without "
+            "receivers.",
+            code="message-not-found",
+            id=message_id,
+        )
+
+    async def _group_deliveries(
+        self, shard: int, lines: Sequence[DeliveryLogLine]
+    ) -> tuple[GroupDelivery, ...]:
+        """Reads the state in each group, by the newest line that names the group."""
+        states: dict[str, GroupDelivery] = {}
+        for line in lines:
+            names = [name for name in line.groups.split(",") if name not in states]
+            if line.what in {"dead", "dropped"}:
+                states |= {
+                    name: GroupDelivery(name, line.what, reason=line.reason) for name in names
+                }
+                continue
+            states |= {name: GroupDelivery(name, "acknowledged") for name in names}
+            for some in chunks(names):
+                found = await self._engine.run(
+                    get_open_deliveries(shard, line.place, line.entry_id, some)
+                )
+                states |= {each.group: each for each in found}
+        return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
+
+    async def _read_delivery_log(self, shard: int, message_id: str) -> list[DeliveryLogLine]:
+        """Reads all lines about a message, the newest first; none if the first one has expired."""
+        cursor, lines = "+", list[DeliveryLogLine]()
+        while cursor:
+            cursor, page = await self._engine.run(search_delivery_log(shard, message_id, cursor))
+            lines += page
+        return lines if lines and lines[-1].what == "published" else []
+
+    async def route(
+        self,
+        text: str,
+        body: Any,
+        /,
+        *,
+        top: int = 1,
+        threshold: float | None = None,
+        fallback: str | None = None,
+        on_full: str = "wait",
+        timeout: float | None = TIMEOUT_S,
+        **envelope: Any,
+    ) -> RoutedSendResult:
+        """Sends a message to the agents that a text concerns most.
+
+        text: what the message is about, in natural language. It is compared with the interests and
+            capabilities of agents, and with declared routes, which may name topics.
+        top: how many agents receive the message, 1 to 16.
+        threshold: how similar they must be, -1 to 1. Default: as set by `client.routing.configure`.
+        fallback: the agent or topic (with a dot, or as `topic:<word>`) that receives the message
+            when nobody is similar enough. Default: as set by `client.routing.configure`.
+        Other arguments are those of `publish`, except id, once and causal.
+
+        It skips the sender, agents to which the topology does not let it send, agents that are
+        offline without a stand-in, whose breaker `agent:<name>` is open, or whose mailbox is full.
+        The result says whom and why. An agent whose breaker is half open counts half.
+
+        Raises the errors of `publish` and `client.routing.route`, and when nobody is left and there
+        is no fallback: Refused (topology-denied), ChannelFull, or else NoRoute.
+        """
+        from coordq.fleet.bus.routed_message import check_request
+        from coordq.fleet.bus.routed_send import RoutedSend
+
+        policy = publishing.overflow_policy(on_full, timeout)
+        request = check_request(
+            text, body, envelope, policy, top=top, threshold=threshold, fallback=fallback
+        )
+        topology = await self._topology() if request.sender else None
+        send = RoutedSend(self._engine, request, self._routing.context, topology)
+        while send.result is None:
+            decision = await self._routing.route(text, among=send.among)
+            await send.send_to_nearest(decision)
+        return send.result
+
+    # -- ask -----------------------------------------------------------------------------------
+
+    async def ask(self, to: str, body: Any, /, *, timeout: float = 30.0, **options: Any) -> Any:
+        """Sends a question to an agent or a topic, and returns the answer.
+
+        to: an agent, or a topic with a dot, or `topic:<word>`. The first group that answers counts.
+        timeout: seconds to wait for the answer. Options are those of `publish`.
+
+        Raises WaitTimeout, AskFailed, AgentNotFound, NotFound (group-not-found) when nobody
+        subscribes to the topic, AskFailed (question-cycle) in a listener for which the answer has
+        to wait, and the errors of `publish`.
+        """
+        async for reply in self._ask(to, body, timeout, options, parts=False):
+            last = reply
+        return last.body
+
+    def ask_stream(
+        self, to: str, body: Any, /, *, timeout: float = 30.0, **options: Any
+    ) -> AsyncIterator[Reply]:
+        """Sends a question like `ask`, and yields the parts of the answer as they come.
+
+        The last one has kind == "last". timeout: seconds to wait for each part.
+
+        All parts belong to one answer. If a second attempt begins with other parts than those that
+        were yielded, AnswerRestarted is raised, which has the whole new answer.
+        """
+        return self._ask(to, body, timeout, options, parts=True)
+
+    async def _ask(
+        self, to: str, body: Any, timeout: float, options: dict[str, Any], *, parts: bool
+    ) -> AsyncIterator[Reply]:
+        limit_s = request_reply.limit(timeout)
+        channel = request_reply.channel_of(to)
+        options.setdefault("id", publishing.new_message_id(channel, self._shards))
+        with self._replies.get().expect() as replies:
+            envelope = request_reply.envelope(replies.address, limit_s, options)
+            detector = CycleDetector(self._engine, envelope["kind"])
+            published = await self.publish(channel, body, **envelope)
+            request_reply.check_received(to, published.receivers)
+            collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
+            # Of several groups, another one may answer.
+            needs = (
+                (published.id, channel, order_resource(channel)) if published.receivers == 1 else ()
+            )
+            while not collector.ended:
+                deadline = monotonic() + limit_s
+                with waiting():
+                    while True:
+                        reply = await replies.next(detector.block_s(deadline - monotonic()))
+                        if reply is not None and collector.counts(reply):
+                            break
+                        if reply is None and monotonic() >= deadline:
+                            raise collector.too_late()
+                        await detector.check(needs)
+                for part in collector.take(reply):
+                    yield part
+
+    # -- subscribe -----------------------------------------------------------------------------
+
+    def subscribe(
+        self,
+        *patterns: str,
+        group: str | None = None,
+        consumer: str | None = None,
+        prefetch: int = PREFETCH,
+        visibility_timeout: float | timedelta | None = None,
+        max_deliveries: int | None = None,
+        ordered: bool | None = None,
+        idle_timeout: float | timedelta | None = None,
+        order: str | None = None,
+        causal_timeout: float | timedelta | None = None,
+        causal_buffer_size: int | None = None,
+        causal: CausalContext | None = None,
+    ) -> AsyncSubscription:
+        """Receives what is published from now on to topics that match, such as `orders.*`.
+
+        patterns: `*` stands for one word, `**` at the end for any number. `@<agent>` is the mailbox
+            of an agent. Without patterns an existing group stays as it is. A group has the
+            patterns of all its live consumers.
+        group: the consumers of a group share its messages. Default: a group of its own, which
+            receives all messages and ends with the subscription. An existing group keeps the
+            settings that are not given; the defaults below are those of a new one.
+        consumer: a name that stays the same after a restart, to receive at once what this consumer
+            had not acknowledged.
+        prefetch: how many messages are fetched at a time at most. A consumer fetches what it
+            handles in 50 ms, so a slow one fetches only what `receive` returns.
+        visibility_timeout: seconds until a message that is not acknowledged is given to another
+            consumer. Default: 30.
+        max_deliveries: after so many a message is a dead letter. Default: 5.
+        ordered: delivers the messages of a topic one at a time, in order.
+        idle_timeout: seconds without any consumer after which a group is deleted. Default: a day.
+            0: never.
+        order: "causal" makes this the only consumer of the group. It receives each message after
+            those that it depends on, which publishers declare with `causal=`.
+        causal_timeout: seconds for which a message waits for those. Default: 5. After that
+            `delivery.missing` names what did not come, and there is an event bus-order-gap.
+        causal_buffer_size: how many messages may wait so. Default: 256.
+        causal: what is published with this context depends on all that is received here.
+
+        Raises InvalidInput (invalid-topic, invalid-name), InvalidOption, NotFound
+        (group-not-found); with order="causal" Conflict when the group has another consumer.
+        """
+        settings = {
+            "visibility": visibility_timeout,
+            "max_deliveries": max_deliveries,
+            "ordered": ordered,
+            "abandon": idle_timeout,
+        }
+        made = consumer_group(patterns, group, **settings)
+        options = causal_options(order, causal_timeout, causal_buffer_size, causal, ordered=ordered)
+        name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
+        member = GroupMember(self._engine, made, name, explicit_settings(settings))
+        subscription = AsyncSubscription(
+            self._engine,
+            PrefetchBuffer(self._engine, member, prefetch)
+            if options is None
+            else causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options),
+        )
+        self._subscriptions[subscription] = os.getpid()
+        return subscription
+
+    # -- groups and channels -------------------------------------------------------------------
+
+    async def groups(self) -> list[GroupView]:
+        """Returns all consumer groups, by name."""
+        return await operations.groups(self._engine)
+
+    async def group(self, name: str) -> GroupView:
+        """Returns one consumer group. Raises NotFound (group-not-found)."""
+        return await operations.group(self._engine, name)
+
+    async def add_group(self, group: ConsumerGroup) -> None:
+        """Creates or changes a consumer group. Messages wait for it from now on."""
+        await operations.add_group(self._engine, group)
+
+    async def delete_group(self, name: str) -> None:
+        """Deletes a consumer group, with the messages that wait for it.
+
+        Raises NotFound (group-not-found).
+        """
+        await operations.delete_group(self._engine, name)
+
+    async def channels(self, *, limit: int = 100) -> list[ChannelView]:
+        """Returns topics and mailboxes that hold messages, the most recently used first."""
+        whole("limit", limit)
+        found: list[ChannelView] = []
+        for shard in range(self._shards):
+            offset = 0
+            while offset < limit:
+                page = await self._engine.run(
+                    queries.list_channels(shard, offset=offset, limit=min(500, limit))
+                )
+                found += page
+                offset += len(page)
+                if len(page) < min(500, limit):
+                    break
+        found.sort(key=lambda view: (-view.used_ms, view.name))
+        return found[:limit]
+
+    async def channel(self, name: str) -> ChannelView:
+        """Returns one topic or mailbox.
+
+        Raises NotFound (channel-not-found), InvalidInput (invalid-topic).
+        """
+        shard = shard_of_channel(check_channel(name), self._shards)
+        found = await self._engine.run(queries.list_channels(shard, name))
+        if not found:
+            raise NotFound(
+                f"Channel {name!r} has no messages and had none lately: see `coordq bus list`.",
+                code="channel-not-found",
+            )
+        return found[0]
+
+    async def set_channel_capacity(self, channel: str, *, max_entries: int, max_bytes: int) -> None:
+        """Limits how much a channel holds that is not acknowledged. Default: 10,000 or 32 MiB.
+
+        channel: a topic, a mailbox, or a pattern; `**` is the default of all others.
+        max_entries: 0 removes the setting. Raises InvalidInput (invalid-topic), InvalidOption.
+        """
+        for shard in range(self._shards):
+            await self._engine.run(
+                queries.set_channel_capacity(
+                    shard, channel, entries=max_entries, max_bytes=max_bytes
+                )
+            )
+
+    async def channel_capacities(self) -> list[ChannelCapacity]:
+        """Returns all that was set with `set_channel_capacity`, by channel or pattern."""
+        return await self._engine.run(queries.get_channel_capacities(0))
+
+    async def close(self) -> None:
+        """Sends what is pending, closes subscriptions, and stops waiting for replies."""
+        for subscription, pid in list(self._subscriptions.items()):
+            if pid == os.getpid():  # a fork leaves those of its parent alone
+                with suppress(CoordqError):  # what it holds is redelivered in time
+                    await subscription.close()
+        await self._batcher.close()
+        await self._replies.close()

@@ -1,0 +1,101 @@
+"""Waits for replies to questions, for an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from uuid import uuid4
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S
+from coordq.errors import RedisUnreachable
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
+from coordq.fleet.bus.channel import shard_of_channel
+
+
+class AsyncReplyStream:
+    """The replies to one question."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        """Where replies are sent; the question names it."""
+        self.received: asyncio.Queue[Reply | Exception] = asyncio.Queue()
+
+    async def next(self, limit_s: float) -> Reply | None:
+        """Waits for the next reply; None when none comes in time."""
+        try:
+            async with asyncio.timeout(limit_s):
+                reply = await self.received.get()
+        except TimeoutError:
+            return None
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+
+class AsyncReplyWaiter:
+    """Reads the replies to all questions of a client on one connection, while anybody waits."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._name = uuid4().hex[:16]
+        self._shard = shard_of_channel(self._name, engine.shards)
+        self._waiting: dict[str, AsyncReplyStream] = {}
+        self._listener: asyncio.Task[None] | None = None
+        self._questions = 0
+        self._after = "0"
+        self._tasks = BackgroundTasks()
+        self._closed = False
+
+    @contextmanager
+    def expect(self) -> Iterator[AsyncReplyStream]:
+        """Listens for replies to a question. Raises RedisUnreachable when the client is closed."""
+        if self._closed:
+            raise RedisUnreachable("The client is closed and waits for no replies.")
+        self._questions += 1
+        question = str(self._questions)
+        stream = AsyncReplyStream(reply_address(self._shard, self._name, question))
+        self._waiting[question] = stream
+        if self._listener is None:
+            self._listener = self._tasks.start(self._listen())
+        try:
+            yield stream
+        finally:
+            del self._waiting[question]
+
+    async def _listen(self) -> None:
+        connection = await self._engine.dedicated(self._shard)
+        key = bu_keys.replies(keys.root(self._engine.namespace, self._shard), self._name)
+        words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key)
+        try:
+            while self._waiting:
+                found = await connection.execute(*words, self._after, timeout_s=BLOCK_S)
+                entries = found[0][1] if found else []
+                for entry, fields in entries:
+                    self._after = entry.decode()
+                    reply = read_reply(fields)
+                    if reply is not None and reply.question in self._waiting:
+                        self._waiting[reply.question].received.put_nowait(reply)
+                if entries:
+                    await connection.execute("XDEL", key, *(entry for entry, _ in entries))
+        except Exception as error:  # noqa: BLE001 - those who wait raise it
+            self._fail(error)
+        finally:
+            self._listener = None  # before the connection closes: a new caller starts another
+            await connection.close()
+
+    def _fail(self, error: Exception) -> None:
+        for stream in self._waiting.values():
+            stream.received.put_nowait(error)
+
+    async def close(self) -> None:
+        """Stops listening. Those who still wait get RedisUnreachable."""
+        self._closed = True
+        if self._listener is not None:
+            self._listener.cancel()
+            await asyncio.gather(self._listener, return_exceptions=True)
+        self._fail(RedisUnreachable("The client was closed while it waited for a reply."))

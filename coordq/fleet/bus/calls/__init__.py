@@ -1,0 +1,1 @@
+"""Calls of the Lua scripts of the bus."""

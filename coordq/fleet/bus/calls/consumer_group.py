@@ -1,0 +1,241 @@
+"""Calls that create, reserve and clean up consumer groups.
+
+Each message goes to one consumer of every group that subscribed. Causal order requires that a group
+is reserved for a single consumer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.number_validation import is_number, whole
+from coordq.engine.call import Call
+from coordq.errors import InvalidOption
+from coordq.fleet.bus.channel import PATTERNS_MAX, check_group
+from coordq.work.handlers.topics import check_pattern, includes_events
+
+VISIBILITY_MIN_S: Final = 0.1
+VISIBILITY_MAX_S: Final = 86_400.0
+DELIVERIES_MAX: Final = 1000
+ABANDON_MAX_S: Final = 10 * 365 * 86_400.0
+_FIELDS: Final = {
+    "visibility": "visibility_s",
+    "max_deliveries": "max_deliveries",
+    "ordered": "ordered",
+    "ephemeral": "ephemeral",
+    "abandon": "abandon_s",
+}
+"""The field of each option, in the order in which they are stored."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerGroup(JSONFields):
+    """A group of consumers that share messages.
+
+    The group `@<agent>` also receives the mailbox of the agent, and broadcasts.
+    Raises InvalidInput (invalid-name, invalid-topic), InvalidOption.
+    """
+
+    name: str
+    patterns: tuple[str, ...] = ()
+    """Patterns of topics that it subscribes to, see `coordq.work.handlers.topics`."""
+    visibility_s: float = 30.0
+    """A message without an acknowledgement is redelivered after this time."""
+    max_deliveries: int = 5
+    """Deliveries after which a message becomes a dead letter."""
+    ordered: bool = False
+    """Whether each channel delivers its next message only after the last was acknowledged."""
+    ephemeral: bool = False
+    """Whether the group is removed a minute after its last consumer was active."""
+    abandon_s: float = 86_400.0
+    """The group is removed if it has messages and no consumer for this time; 0 means never."""
+
+    def __post_init__(self) -> None:
+        check_group(self.name)
+        if len(self.patterns) > PATTERNS_MAX:
+            raise InvalidOption(f"Group {self.name!r}: give up to {PATTERNS_MAX} patterns.")
+        for pattern in self.patterns:
+            check_pattern(pattern)
+        _check_seconds("visibility", self.visibility_s, VISIBILITY_MIN_S, VISIBILITY_MAX_S)
+        _check_seconds("abandon", self.abandon_s, 0, ABANDON_MAX_S)
+        whole("max_deliveries", self.max_deliveries, 1, DELIVERIES_MAX)
+
+    @property
+    def wants_events(self) -> bool:
+        """Whether it subscribes to events of coordq, too."""
+        return any(map(includes_events, self.patterns))
+
+    def text(self) -> str:
+        """The value in HASH bus:groups, see lua/lib/group.lua."""
+        numbers = (
+            round(self.visibility_s * 1000),
+            self.max_deliveries,
+            int(self.ordered),
+            int(self.ephemeral),
+            round(self.abandon_s * 1000),
+            int(self.wants_events),
+        )
+        return " ".join(map(str, (*numbers, *self.patterns)))
+
+
+def _check_seconds(option: str, value: object, least: float, most: float) -> None:
+    if not is_number(value, least, most):
+        raise InvalidOption(
+            f"{option}={value!r}: give seconds, from {least:g} to {most:g}.",
+            code="invalid-time",
+            option=option,
+        )
+
+
+def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
+    """Create a group from the options of `subscribe`.
+
+    visibility, abandon: seconds or a timedelta. max_deliveries, ordered, ephemeral: as in
+    `ConsumerGroup`. None means the default.
+    """
+    values: dict[str, Any] = {}
+    for option, value in options.items():
+        if option not in _FIELDS:
+            raise InvalidOption(
+                f"A group has no {option!r}; it has: {', '.join(_FIELDS)}.", option=option
+            )
+        if value is not None:
+            seconds = value.total_seconds() if isinstance(value, timedelta) else value
+            values[_FIELDS[option]] = seconds
+    return ConsumerGroup(name, tuple(patterns), **values)
+
+
+def explicit_settings(options: dict[str, Any]) -> tuple[int, ...]:
+    """The positions in `ConsumerGroup.text`, from 1, of the options that have a value."""
+    return tuple(at for at, option in enumerate(_FIELDS, 1) if options.get(option) is not None)
+
+
+def read_group(name: str, text: bytes) -> ConsumerGroup | None:
+    """Read a value of HASH bus:groups; None if coordq did not write it."""
+    words = text.decode(errors="replace").split(" ")
+    try:
+        visibility, deliveries, ordered, ephemeral, abandon, _ = map(int, words[:6])
+        group = ConsumerGroup(
+            name,
+            (),
+            visibility / 1000,
+            deliveries,
+            ordered == 1,
+            ephemeral == 1,
+            abandon / 1000,
+        )
+        # the versions of a group may together have more patterns than each may ask for
+        object.__setattr__(group, "patterns", tuple(map(check_pattern, words[6:])))
+    except ValueError:
+        return None
+    return group
+
+
+def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Call[bool]:
+    """Create or change a group on one shard. Every shard needs all groups.
+
+    only_new: do not change a group that exists. True if the group is now as requested.
+    """
+    usual = ConsumerGroup(group.name)
+    named = explicit_settings(
+        {
+            option: value
+            for option, field in _FIELDS.items()
+            if (value := getattr(group, field)) != getattr(usual, field)
+        }
+    )
+    args = (group.name, group.text(), int(group.wants_events), int(only_new))
+    return Call("bus/subscribe", shard, (*args, *named), lambda reply: reply == 1)
+
+
+def unsubscribe(shard: int, name: str) -> Call[bool]:
+    """Remove a group on one shard; False if it does not exist. `sweep` releases its messages."""
+    return Call("bus/unsubscribe", shard, (name,), lambda reply: reply == 1)
+
+
+LEASE_S: Final = 30.0
+"""How long the reservation of a crashed consumer lasts."""
+CHANNELS_MAX: Final = 64
+"""Channels in one call."""
+NOTHING, UNREAD, LATER = 0, 1, 2
+"""What a channel still has for the group, see lua/bus/acquire_exclusive_consumer.lua."""
+
+
+class ExclusiveConsumerReply(NamedTuple):
+    """The result of a reservation."""
+
+    owner: str
+    """The consumer that has the group already; "" if the reservation succeeded."""
+    remaining: dict[str, int]
+    """For each channel: NOTHING, UNREAD (new messages) or LATER (redeliveries)."""
+
+
+def acquire_exclusive_consumer(
+    shard: int, group: str, consumer: str, *, lease_s: float = LEASE_S, channels: Sequence[str] = ()
+) -> Call[ExclusiveConsumerReply]:
+    """Reserve a group for another `lease_s` seconds, or end the reservation with 0.
+
+    channels: up to 64 channels to ask about.
+    """
+
+    def read(reply: Any) -> ExclusiveConsumerReply:
+        other, *coming = reply
+        return ExclusiveConsumerReply(
+            other.decode(errors="replace"), dict(zip(channels, coming, strict=False))
+        )
+
+    return Call(
+        "bus/acquire_exclusive_consumer",
+        shard,
+        (group, consumer, round(lease_s * 1000), *channels),
+        read,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class RemovedGroup:
+    """A group that was removed."""
+
+    group: str
+    reason: str
+    """unsubscribed, ephemeral (no consumer for a minute) or abandoned (as `abandon_s` says)."""
+    messages: int
+    """Messages that it had not acknowledged, on this shard."""
+
+
+@dataclass(frozen=True, slots=True)
+class BusCleanupPage:
+    """The result of one call."""
+
+    cursor: str
+    """The cursor of the next page; "" at the end."""
+    removed_groups: tuple[RemovedGroup, ...]
+    released_messages: int
+    """Messages that were released from removed groups."""
+    removed_consumers: int
+    """Consumers that were removed."""
+    removed_channels: int
+    """Channels that were removed: empty for ten minutes, or without groups."""
+
+
+def cleanup(
+    shard: int, cursor: str = "", *, limit: int = 200, epoch: int | None = None
+) -> Call[BusCleanupPage]:
+    """Clean up a page of up to `limit` (at most 500) groups, channels and messages.
+
+    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    """
+    return Call("bus/cleanup", shard, ("" if epoch is None else epoch, cursor, limit), _read_page)
+
+
+def _read_page(reply: Any) -> BusCleanupPage:
+    cursor, groups, entries, consumers, forgotten = reply
+    dropped = tuple(
+        RemovedGroup(groups[at].decode(), groups[at + 1].decode(), groups[at + 2])
+        for at in range(0, len(groups), 3)
+    )
+    return BusCleanupPage(cursor.decode(), dropped, entries, consumers, forgotten)

@@ -1,0 +1,96 @@
+"""The listeners that the workers of a consumer group have, for each version of their code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
+
+from coordq.base.content_hash import short_hash
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.call import Call
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+
+RENEW_S: Final = 10.0
+"""How often a worker renews its registration, which lasts three times as long."""
+
+
+class RegisteredListener(NamedTuple):
+    """What other workers know about a listener."""
+
+    route: str
+    """A hash that is the same for listeners that take the same messages and read them alike."""
+    kind: str
+    patterns: Sequence[str]
+
+
+class GroupVersion(NamedTuple):
+    """A group as one version of the code defines it. `group_version` makes one."""
+
+    group: str
+    id: str
+    text: str
+    """Three lines: the settings of the group, its listeners as JSON, which settings they name."""
+
+
+def group_version(
+    group: ConsumerGroup, listeners: Sequence[RegisteredListener], named: Sequence[int] = ()
+) -> GroupVersion:
+    """The version of a group that has these settings and listeners. named: `explicit_settings`."""
+    text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}\n"
+    text += "".join(map(str, named))
+    return GroupVersion(group.name, short_hash(text.encode()), text)
+
+
+def register_listeners(
+    shard: int, worker: str, version: GroupVersion, action: Literal["join", "renew", "leave"]
+) -> Call[int]:
+    """Start, renew or end a worker's membership of a group. Every shard needs the call.
+
+    Returns the `max_deliveries` for listeners that name none; 0: their default.
+    """
+    return Call("bus/register_listeners", shard, (action, worker, *version), int)
+
+
+def register_subscription(
+    shard: int,
+    consumer: str,
+    group: ConsumerGroup,
+    action: Literal["join", "renew", "leave"],
+    named: Sequence[int] = (),
+) -> Call[int]:
+    """Like `register_listeners`, for a subscription. named: its `explicit_settings`."""
+    version = short_hash(" ".join(group.patterns).encode())
+    args: tuple[str | int, ...] = (action, consumer, group.name, version, group.text(), *named)
+    return Call("bus/register_listeners", shard, args, int)
+
+
+def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -> Call[set[str]]:
+    """Renew memberships cheaply. Returns the groups that need `register_listeners` instead."""
+    args = (worker, *(word for one in versions for word in (one.group, one.id)))
+    return Call("bus/renew_listeners", shard, args, lambda reply: {one.decode() for one in reply})
+
+
+def get_listeners(
+    shard: int, group: str, *, restarting: bool = False
+) -> Call[list[list[RegisteredListener]]]:
+    """The listeners of each version of a group that has a live member.
+
+    restarting: after them, also of those that had one within the last ten minutes.
+    """
+    return Call("bus/get_listeners", shard, (group, int(restarting)), _read_versions)
+
+
+def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
+    versions = []
+    for text in reply:
+        with suppress(*READ_ERRORS):
+            versions.append(
+                [
+                    RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
+                    for route, kind, patterns in read_json(text.split(b"\n")[1])
+                ]
+            )
+    return versions

@@ -1,0 +1,303 @@
+"""Calls that read channels, groups and the delivery of a message, and that set capacities."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, NamedTuple
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import count_or_zero
+from coordq.engine.call import Call
+from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
+from coordq.fleet.bus.channel import check_channel
+from coordq.work.handlers.topics import check_pattern
+
+
+@dataclass(frozen=True, slots=True)
+class ChannelView(JSONFields):
+    """The state of a channel."""
+
+    name: str
+    shard: int
+    used_ms: int
+    """When a message was last published, in milliseconds since 1970; 0 means never."""
+    critical: int
+    """Messages of each priority that at least one group has not acknowledged."""
+    normal: int
+    low: int
+    bytes: int
+    """Size of these messages, as it counts towards the capacity."""
+    max_entries: int
+    """The capacity of the channel."""
+    max_bytes: int
+    published: int
+    """Messages since the channel was created. An empty channel is removed after ten minutes."""
+    handled: int
+    """Messages that every group has acknowledged."""
+    groups: tuple[str, ...]
+    leaving: tuple[str, ...]
+    """Removed groups whose messages are still being released."""
+
+    @property
+    def entries(self) -> int:
+        """Messages that at least one group has not acknowledged."""
+        return self.critical + self.normal + self.low
+
+    @property
+    def fill_level(self) -> float:
+        """How full the channel is: at 1, it accepts no more messages of normal priority."""
+        return max(self.entries / max(1, self.max_entries), self.bytes / max(1, self.max_bytes))
+
+
+@dataclass(frozen=True, slots=True)
+class GroupView(JSONFields):
+    """The state of a group."""
+
+    JSON_HIDDEN: ClassVar = ("group", "counters")
+
+    group: ConsumerGroup
+    unread_streams: int
+    """Streams (channel and priority) with messages for it."""
+    in_flight: int
+    """Messages that its consumers hold, or that wait for their redelivery."""
+    counters: dict[str, int]
+    """Counters since its creation: taken, again (redelivered), handled, nacked, dead, dropped."""
+    consumers: dict[str, int] = field(default_factory=dict)
+    """When each consumer was last active, in milliseconds since 1970."""
+
+    @property
+    def name(self) -> str:
+        """The name of the group."""
+        return self.group.name
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        return {**self.group.to_json(), **JSONFields.to_json(self), **self.counters}
+
+
+_COUNT_FIELDS = (
+    *("critical", "normal", "low", "bytes", "max_entries", "max_bytes"),
+    *("published", "handled"),
+)
+FIGURES = ("taken", "again", "handled", "nacked", "dead", "dropped")
+
+
+def list_channels(
+    shard: int, name: str = "", *, offset: int = 0, limit: int = 500
+) -> Call[list[ChannelView]]:
+    """List a page of channels, the last used ones first; or only the channel `name`."""
+
+    def read(reply: Any) -> list[ChannelView]:
+        return [_read_channel(shard, row) for row in reply]
+
+    return Call("bus/list_channels", shard, (name, offset, limit), read)
+
+
+def _read_channel(shard: int, reply: Any) -> ChannelView:
+    name, used, *numbers, groups = reply
+    groups_by_state = {
+        groups[at].decode(errors="replace"): groups[at + 1] for at in range(0, len(groups), 2)
+    }
+    counts = dict(zip(_COUNT_FIELDS, map(count_or_zero, numbers), strict=True))
+    return ChannelView(
+        name=name.decode(errors="replace"),
+        shard=shard,
+        used_ms=round(float(used)),
+        groups=tuple(sorted(group for group, how in groups_by_state.items() if how == b"+")),
+        leaving=tuple(sorted(group for group, how in groups_by_state.items() if how != b"+")),
+        **counts,
+    )
+
+
+def get_groups(
+    shard: int, name: str = "", *, cursor: str = "0", limit: int = 500
+) -> Call[tuple[str, list[GroupView]]]:
+    """List groups, with the cursor of the next page ("0" at the end); or only the group `name`."""
+    return Call("bus/get_groups", shard, (name, cursor, limit), _read_groups)
+
+
+def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:
+    views = [_read_group_view(reply) for reply in reply[1]]
+    return reply[0].decode(errors="replace"), [view for view in views if view is not None]
+
+
+def _read_group_view(reply: Any) -> GroupView | None:
+    name, text, places, held, figures, consumers = reply
+    group = read_group(name.decode(errors="replace"), text)
+    if group is None:
+        return None
+    values = dict(zip(figures[::2], figures[1::2], strict=True))
+    seen = {
+        consumers[at].decode(errors="replace"): round(float(consumers[at + 1]))
+        for at in range(0, len(consumers), 2)
+    }
+    counts = {figure: count_or_zero(values.get(figure.encode())) for figure in FIGURES}
+    return GroupView(group, places, held, counts, seen)
+
+
+def merge_groups(views: Iterable[GroupView]) -> list[GroupView]:
+    """Combine the states of groups from several shards. Sorted by name."""
+    merged: dict[str, GroupView] = {}
+    for view in views:
+        known = merged.get(view.name)
+        if known is None:
+            merged[view.name] = view
+            continue
+        consumers = {
+            consumer: max(known.consumers.get(consumer, 0), view.consumers.get(consumer, 0))
+            for consumer in {**known.consumers, **view.consumers}
+        }
+        merged[view.name] = GroupView(
+            known.group,
+            known.unread_streams + view.unread_streams,
+            known.in_flight + view.in_flight,
+            {figure: known.counters[figure] + view.counters[figure] for figure in FIGURES},
+            consumers,
+        )
+    return [merged[name] for name in sorted(merged)]
+
+
+NAMED_MAX: Final = 10
+"""How many groups an error message lists at most."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupDelivery(JSONFields):
+    """The state of a message in one consumer group."""
+
+    group: str
+    """Its name; `@<agent>` for an agent."""
+    state: str
+    """waiting (for a consumer), held, acknowledged, dead (a dead letter), or dropped."""
+    consumer: str = ""
+    """If held: the consumer that holds it."""
+    deliveries: int | None = None
+    """If waiting or held: how often it was delivered so far."""
+    reason: str = ""
+    """If dead or dropped: why, in up to 200 bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryReport(JSONFields):
+    """Who has acknowledged a message, who holds it, and who gave it up."""
+
+    JSON_PROPERTIES = ("acknowledged", "missing")
+
+    id: str
+    channel: str
+    groups: tuple[GroupDelivery, ...]
+    """The groups that were subscribed when it was published, by name."""
+
+    @property
+    def acknowledged(self) -> tuple[str, ...]:
+        """The groups that have acknowledged it."""
+        return tuple(each.group for each in self.groups if each.state == "acknowledged")
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """The groups that have not acknowledged it."""
+        return tuple(each.group for each in self.groups if each.state != "acknowledged")
+
+    @property
+    def ended(self) -> bool:
+        """Whether each group has acknowledged it or given it up."""
+        return not any(each.state in {"waiting", "held"} for each in self.groups)
+
+
+class DeliveryLogLine(NamedTuple):
+    """A line about a message, see lua/lib/delivery_log.lua."""
+
+    entry_id: str
+    what: str
+    place: str
+    groups: str
+    reason: str
+
+
+def search_delivery_log(
+    shard: int, message_id: str, cursor: str = "+"
+) -> Call[tuple[str, list[DeliveryLogLine]]]:
+    """Find lines about a message, the newest first. Returns also a cursor, "" at the end."""
+
+    def read(reply: Any) -> tuple[str, list[DeliveryLogLine]]:
+        after, *lines = (text.decode(errors="replace") for text in reply)
+        return after, [DeliveryLogLine(*line.split(" ", 4)) for line in lines]
+
+    return Call("bus/search_delivery_log", shard, (message_id, cursor), read)
+
+
+def get_open_deliveries(
+    shard: int, place: str, entry_id: str, groups: Sequence[str]
+) -> Call[list[GroupDelivery]]:
+    """Find those of up to 500 groups in which an entry waits or is held."""
+
+    def read(reply: Any) -> list[GroupDelivery]:
+        return [
+            GroupDelivery(group.decode(), "held" if holder else "waiting", holder.decode(), count)
+            for group, holder, count in zip(reply[::3], reply[1::3], reply[2::3], strict=True)
+        ]
+
+    return Call("bus/get_open_deliveries", shard, (place, entry_id, *groups), read)
+
+
+def check_delivered(report: DeliveryReport) -> None:
+    """Raises CoordqError (delivery-incomplete) unless all groups have acknowledged a message."""
+    missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
+    if missing:
+        more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+        raise CoordqError(
+            f"Message {report.id} was published, but not acknowledged by "
+            f"{', '.join(missing[:NAMED_MAX])}{more}: see `coordq bus delivery {report.id}`.",
+            code="delivery-incomplete",
+            id=report.id,
+            missing=list(report.missing),
+        )
+
+
+ENTRIES_MAX: Final = 100_000_000
+BYTES_MAX: Final = 2**40
+
+
+class ChannelCapacity(NamedTuple):
+    """The capacity of a channel, or of all channels that match a pattern."""
+
+    channel: str
+    max_entries: int
+    max_bytes: int
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        return self._asdict()
+
+
+def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: int) -> Call[int]:
+    """Set the capacity of a channel, or of all channels that match a pattern, on one shard.
+
+    entries: 0 restores the default. The exact name has precedence over the longest pattern; `**`
+    matches all other channels. Every shard needs all capacities.
+    Raises InvalidInput (invalid-topic), InvalidOption.
+    """
+    if "*" in channel and channel != "*":
+        check_pattern(channel)
+    else:
+        check_channel(channel)
+    whole("max_entries", entries, most=ENTRIES_MAX)
+    whole("max_bytes", max_bytes, most=BYTES_MAX)
+    return Call("bus/set_channel_capacity", shard, (channel, entries, max_bytes), int)
+
+
+def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
+    """All capacities that were set, sorted by name. They are the same on every shard."""
+    return Call("bus/get_channel_capacities", shard, (), _read_capacities)
+
+
+def _read_capacities(reply: Any) -> list[ChannelCapacity]:
+    found = []
+    for name, value in sorted(zip(reply[::2], reply[1::2], strict=True)):
+        entries, _, size = value.partition(b" ")
+        if entries.isdigit() and size.isdigit():  # otherwise coordq did not write it
+            found.append(ChannelCapacity(name.decode(errors="replace"), int(entries), int(size)))
+    return found

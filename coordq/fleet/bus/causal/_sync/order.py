@@ -1,0 +1,359 @@
+# Generated from ../order.py by scripts/generate_sync_client.py: do not edit.
+"""Causal order of messages, for publishers and consumers, shared by both clients."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import chain, groupby
+from typing import Final
+
+from coordq.base.clock import monotonic
+from coordq.engine.call import BLOCK_S, Call, chunks
+from coordq.engine.sync_engine import Engine
+from coordq.errors import (
+    ChannelFull,
+    Conflict,
+    CoordqError,
+    InvalidInput,
+    InvalidOption,
+    NotFound,
+    Refused,
+    is_error,
+)
+from coordq.fleet.bus import publishing
+from coordq.fleet.bus._sync import operations
+from coordq.fleet.bus._sync.operations import publish_messages
+from coordq.fleet.bus.calls.consumer_group import (
+    CHANNELS_MAX,
+    LATER,
+    NOTHING,
+    ConsumerGroup,
+    ExclusiveConsumerReply,
+    acquire_exclusive_consumer,
+)
+from coordq.fleet.bus.calls.receive import extend_visibility
+from coordq.fleet.bus.causal.buffer import CausalBuffer, ReleasedMessage
+from coordq.fleet.bus.causal.clock import CausalContext
+from coordq.fleet.bus.causal.options import CausalOptions
+from coordq.fleet.bus.channel import BROADCAST, shard_of_channel
+from coordq.fleet.bus.model import OutgoingMessage
+from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult
+from coordq.fleet.bus.subscriptions._sync.group_member import GroupMember
+from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PrefetchBuffer
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    Settled,
+    settlements,
+)
+from coordq.work.handlers.topics import matches
+from coordq.work.tasks.events.model import add_event
+
+FIND_AGAIN_S: Final = 0.25
+"""How often to ask for a message that another consumer holds, or that was given back."""
+GAP: Final = "bus-order-gap"
+
+# -- publish ---------------------------------------------------------------------------------------
+
+_clock_log = logging.getLogger("coordq.causal")
+
+
+def publish_in_order(
+    engine: Engine,
+    messages: Sequence[OutgoingMessage],
+    policy: OverflowPolicy,
+    causal: CausalContext,
+) -> list[PublishResult]:
+    """Publishes messages, each after the one before. After a failed one, none is published."""
+    done: list[PublishResult] = []
+    for _, group in groupby(messages, lambda message: (message.channel, message.lane)):
+        run = list(group)
+        for _, places in publishing.batches(run, engine.shards):
+            some = [run[at] for at in places]
+            try:
+                done += _publish_run(engine, some, policy, causal)
+            except ChannelFull as error:
+                first = [each.id for each in messages].index(error.facts["ids"][0])
+                raise publishing.channel_full(messages[first:], len(messages)) from error
+    return done
+
+
+def _publish_run(
+    engine: Engine,
+    run: Sequence[OutgoingMessage],
+    policy: OverflowPolicy,
+    causal: CausalContext,
+) -> list[PublishResult]:
+    """Publishes messages of one channel and priority in one call, which takes the first ones."""
+    reserved = causal.draw(run[0].channel, len(run))
+    clocked = [each.with_clock(clock) for each, clock in zip(run, reserved.clocks, strict=True)]
+    try:
+        results = publish_messages(engine, clocked, policy)
+    except ChannelFull as error:
+        causal.undo(reserved, len(run) - len(error.facts["ids"]))
+        raise
+    except (InvalidInput, NotFound, Refused):
+        causal.undo(reserved)
+        raise
+    sent = sum(each.receivers > 0 and not each.shed for each in results)
+    for message, clock in zip(run[:sent], reserved.clocks, strict=False):
+        _clock_log.debug("published %s in %s: %s", message.id, message.channel, clock)
+    if sent < len(run):
+        causal.undo(reserved, sent)
+    return results
+
+
+# -- subscribe -------------------------------------------------------------------------------------
+
+
+def claim_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
+    """Makes `consumer` the only one of a group.
+
+    Raises Conflict, InvalidOption, NotFound (group-not-found).
+    """
+    if not group.patterns:
+        try:
+            group = (operations.group(engine, group.name)).group
+        except NotFound as error:
+            if not is_error(error, "group-not-found"):
+                raise
+            if group.name[:1] != "@":  # a mailbox is created by its first consumer
+                raise
+    _check_not_ordered(group)
+    for shard in range(engine.shards):
+        reply = engine.run(acquire_exclusive_consumer(shard, group.name, consumer))
+        if reply.owner:
+            for earlier in range(shard):
+                engine.run(acquire_exclusive_consumer(earlier, group.name, consumer, lease_s=0))
+            raise _conflict(group, reply)
+
+
+def _check_not_ordered(group: ConsumerGroup) -> None:
+    if group.ordered:
+        raise InvalidOption(
+            f"Group {group.name!r} is ordered: subscribe without order='causal', or with another "
+            "group.",
+            option="order",
+        )
+
+
+def release_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
+    """Lets others consume the group again."""
+    for shard in range(engine.shards):
+        engine.run(acquire_exclusive_consumer(shard, group.name, consumer, lease_s=0))
+
+
+def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
+    return Conflict(
+        f"Group {group.name!r} is consumed in causal order by {reply.owner!r}: two consumers "
+        "cannot keep an order. Close that one, or use another group.",
+        group=group.name,
+        consumer=reply.owner,
+    )
+
+
+def _receives(group: ConsumerGroup, channel: str) -> bool:
+    if group.name[:1] == "@" and channel in {group.name, BROADCAST}:
+        return True
+    return any(matches(pattern, channel) for pattern in group.patterns)
+
+
+class CausalPrefetchBuffer(PrefetchBuffer):
+    """A prefetch buffer in which messages wait for their predecessors: those they depend on.
+
+    Its consumer is the only one of the group.
+    """
+
+    def __init__(
+        self, engine: Engine, member: GroupMember, prefetch: int, options: CausalOptions
+    ) -> None:
+        super().__init__(engine, member, prefetch)
+        self._shards = member.shards
+        self._context = options.context
+        self._waiting = CausalBuffer[PrefetchedMessage](
+            lambda channel: _receives(member.group, channel),
+            max_size=options.buffer_size,
+            timeout_s=options.timeout_s,
+        )
+        self._returned: deque[PrefetchedMessage] = deque()
+        self._renewed_s = monotonic()
+
+    def open(self) -> None:
+        """Claims the group and joins it. Raises Conflict if another consumer has it."""
+        claim_group(self._engine, self.group, self.consumer)
+        try:
+            super().open()
+            _check_not_ordered(self.group)
+        except CoordqError:
+            with suppress(CoordqError):
+                release_group(self._engine, self.group, self.consumer)
+            raise
+
+    def close(self) -> None:
+        """Gives back all messages, and lets others consume the group."""
+        super().close()
+        self._report_gaps()
+        release_group(self._engine, self.group, self.consumer)
+
+    def fetch(self, limit: int, settled: Settled) -> float:
+        """Fetches messages and asks for missing ones. Returns for how many seconds to wait."""
+        wait_s = super().fetch(limit, settled)
+        wait_s = min(wait_s, self._find_all_missing())
+        overdue_s = self.next_overdue_s()
+        return wait_s if overdue_s is None else min(wait_s, overdue_s)
+
+    def take_ready(self, limit: int) -> list[PrefetchedMessage]:
+        """Takes none: `take` has to check the order first."""
+        return []
+
+    def take(self, limit: int) -> list[PrefetchedMessage]:
+        """Takes up to `limit` messages that wait for no other. Raises Conflict."""
+        self.update()
+        self._maintain_messages()
+        self._report_gaps()
+        return super().take(limit)
+
+    # -- messages ------------------------------------------------------------------------------
+
+    def accept(self, prefetched: PrefetchedMessage) -> None:
+        """Keeps a message for delivery, at once or after its predecessors."""
+        message = prefetched.message
+        self._release(self._waiting.add(prefetched, message.channel, message.clock, monotonic()))
+
+    def _release(self, released: Sequence[ReleasedMessage[PrefetchedMessage]]) -> None:
+        for each in released:
+            each.item.missing = each.missing
+            self.messages.append(each.item)
+
+    def delivered(self, prefetched: PrefetchedMessage) -> None:
+        """Lets what is published with the context depend on a delivered message."""
+        if self._context is not None:
+            self._context.saw(prefetched.message)
+
+    def returned(self, prefetched: PrefetchedMessage) -> None:
+        """Notes that a message will come again, and others have to wait for it. Thread-safe."""
+        if prefetched.message.attempt < self.group.max_deliveries:  # else it is a dead letter
+            self._returned.append(prefetched)
+
+    def update(self) -> None:
+        """Releases messages that have waited too long, and restores the order after returns."""
+        if self._returned:
+            again = list(self.messages)
+            self.messages.clear()
+            returned = [self._returned.popleft() for _ in range(len(self._returned))]
+            for each in chain(returned, again):
+                self._waiting.wait_for_redelivery(each.message.channel, each.message.clock)
+            for each in again:
+                self.accept(each)
+        self._release(self._waiting.release_expired(monotonic()))
+
+    def drain(self) -> Settled:
+        """Empties the buffer, also of waiting messages. Returns how to give them back."""
+        waiting = [each.entry for each in self._waiting if each.entry.finish()]
+        settled = super().drain()
+        for shard, each in settlements("r", waiting).items():
+            settled.setdefault(shard, []).extend(each)
+        return settled
+
+    # -- missing predecessors ------------------------------------------------------------------
+
+    def next_overdue_s(self) -> float | None:
+        """Returns in how many seconds a message has waited too long. None when none waits."""
+        overdue_s = self._waiting.next_expiry_s()
+        return None if overdue_s is None else max(0.0, overdue_s - monotonic())
+
+    def missing_channels(self) -> dict[int, list[str]]:
+        """Returns the channels of missing predecessors by shard, as many as one call takes."""
+        found: dict[int, list[str]] = {}
+        for channel in sorted(self._waiting.incomplete_channels()):
+            channels = found.setdefault(shard_of_channel(channel, self._shards), [])
+            if len(channels) < CHANNELS_MAX:
+                channels.append(channel)
+        return found
+
+    def _find_all_missing(self) -> float:
+        """Asks for missing predecessors. Returns in how many seconds to fetch again."""
+        wait_s, asked = BLOCK_S, set[str]()
+        while True:
+            missing = {
+                shard: [channel for channel in channels if channel not in asked]
+                for shard, channels in self.missing_channels().items()
+            }
+            if not any(missing.values()):
+                return wait_s
+            for shard, channels in missing.items():
+                asked.update(channels)
+                again_s = self.learn(self._engine.run(self.find_missing(shard, channels)))
+                wait_s = wait_s if again_s is None else min(wait_s, again_s)
+
+    def _report_gaps(self) -> None:
+        for event in self.gap_events():
+            with suppress(CoordqError):  # the delivery says it, too; the event is for people
+                self._engine.run(event)
+
+    def find_missing(
+        self, shard: int, channels: Sequence[str] = ()
+    ) -> Call[ExclusiveConsumerReply]:
+        """Makes the call that asks what is still to come. It also renews the claim on the group."""
+        return acquire_exclusive_consumer(shard, self.group.name, self.consumer, channels=channels)
+
+    def learn(self, reply: ExclusiveConsumerReply) -> float | None:
+        """Releases messages whose predecessors will never come.
+
+        Returns in how many seconds to fetch again; None when nothing is to come. Raises Conflict.
+        """
+        if reply.owner:
+            raise _conflict(self.group, reply)
+        lost = {channel for channel, what in reply.remaining.items() if what == NOTHING}
+        if lost:
+            self._release(self._waiting.give_up_missing(lost))
+        coming = set(reply.remaining.values()) - {NOTHING}
+        if not coming:
+            return None
+        return FIND_AGAIN_S if coming == {LATER} else 0.0
+
+    def gap_events(self) -> list[Call[str]]:
+        """Makes the calls that record an event for each predecessor that was given up."""
+        losses, self._waiting.losses = self._waiting.losses, []
+        name = self.group.name
+        return [
+            add_event(
+                shard_of_channel(missing.channel, self._shards),
+                name,
+                GAP,
+                f"{missing} before {prefetched.message.id} ({why})",
+            )
+            for missing, prefetched, why in losses
+        ]
+
+    # -- visibility ----------------------------------------------------------------------------
+
+    def maintain_every_s(self) -> float:
+        """Returns how often `maintain` is needed."""
+        return min(super().maintain_every_s(), self.group.visibility_s / 6)
+
+    def _maintain_messages(self) -> None:
+        """Keeps all messages: there is no other consumer to give them to."""
+        if self.renew_in_s() <= 0:
+            self.renew()
+
+    def renew_in_s(self) -> float:
+        """Returns in how many seconds `renew` is due."""
+        every_s = min(self.group.visibility_s, 30.0) / 3
+        return max(0.0, self._renewed_s + every_s - monotonic())
+
+    def renew(self) -> None:
+        """Extends the visibility of all messages, and renews the claim. Raises Conflict."""
+        entries: dict[int, dict[int, EntryAck]] = {shard: {} for shard in range(self._shards)}
+        for prefetched in (*self._waiting, *self.messages):
+            entries[prefetched.entry.shard][id(prefetched.entry)] = prefetched.entry
+        for shard, found in entries.items():
+            self.learn(self._engine.run(self.find_missing(shard)))
+            for some in chunks(list(found.values())):
+                self._engine.run(
+                    extend_visibility(shard, self.consumer, [entry.given for entry in some])
+                )
+        self._renewed_s = monotonic()

@@ -1,0 +1,92 @@
+"""Checks the options for causal order of publishers and subscriptions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.base.number_validation import whole
+from coordq.errors import InvalidOption
+from coordq.fleet.bus.causal.clock import CausalContext
+from coordq.work.tasks import arguments
+
+TIMEOUT_S: Final = 5.0
+TIMEOUT_MAX_S: Final = 3600.0
+BUFFER_SIZE: Final = 256
+BUFFER_SIZE_MAX: Final = 10_000
+
+
+def check_context(causal: object, *, once: bool = False) -> None:
+    """Raises InvalidOption unless `causal` is a CausalContext that can be used here, or None."""
+    if causal is None:
+        return
+    if not isinstance(causal, CausalContext):
+        raise InvalidOption(f"causal={causal!r:.60}: give a coordq.CausalContext.", option="causal")
+    if once:
+        raise InvalidOption(
+            "once=True and causal= cannot be combined: a repeated message would have another place "
+            "in the order. In a handler, publish it with `ctx.client.bus`.",
+            option="causal",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CausalOptions:
+    """How a subscription keeps causal order."""
+
+    timeout_s: float = TIMEOUT_S
+    """For so long a message waits for those that it depends on."""
+    buffer_size: int = BUFFER_SIZE
+    """So many messages wait at most."""
+    context: CausalContext | None = None
+    """What is published with it depends on all that the subscription has delivered."""
+
+
+def causal_options(
+    order: object,
+    causal_timeout: object,
+    causal_buffer_size: object,
+    causal: object,
+    *,
+    ordered: object = None,
+) -> CausalOptions | None:
+    """Checks the arguments of `subscribe`. Returns None without causal order.
+
+    Raises InvalidOption.
+    """
+    if order is None:
+        for option, value in (
+            ("causal_timeout", causal_timeout),
+            ("causal_buffer_size", causal_buffer_size),
+            ("causal", causal),
+        ):
+            if value is not None:
+                raise InvalidOption(f"{option}= needs order='causal'.", option=option)
+        return None
+    if order != "causal":
+        raise InvalidOption(f"order={order!r:.60}: use 'causal', or leave it out.", option="order")
+    if ordered:
+        raise InvalidOption(
+            "ordered=True and order='causal' cannot be combined: causal order keeps the order of "
+            "each publisher that asks for it.",
+            option="order",
+        )
+    check_context(causal)
+    size = BUFFER_SIZE
+    if causal_buffer_size is not None:
+        size = whole("causal_buffer_size", causal_buffer_size, least=1, most=BUFFER_SIZE_MAX)
+    context = causal if isinstance(causal, CausalContext) else None
+    return CausalOptions(_timeout_s(causal_timeout), size, context)
+
+
+def _timeout_s(causal_timeout: object) -> float:
+    if causal_timeout is None:
+        return TIMEOUT_S
+    seconds = arguments.timeout("causal_timeout", causal_timeout)
+    if seconds is None or seconds > TIMEOUT_MAX_S:
+        raise InvalidOption(
+            f"causal_timeout={causal_timeout!r}: give 0 to {TIMEOUT_MAX_S:g} seconds.",
+            code="invalid-time",
+            option="causal_timeout",
+        )
+    return seconds

@@ -1,0 +1,63 @@
+"""Names of channels, which hold messages until they are consumed, and of groups.
+
+A channel is a topic (`orders.created`), the mailbox of an agent (`@ada`), the broadcast to all
+agents (`*`), a session (`~<id>`), or the requeued dead letters of a group (`!<group>`).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from zlib import crc32
+
+from coordq.base.ids import is_id, shard_of
+from coordq.base.names import check_name
+from coordq.work.handlers.topics import check_topic
+
+PATTERNS_MAX: Final = 64
+"""Patterns of one group."""
+BROADCAST: Final = "*"
+"""The channel that every agent receives."""
+LANES: Final = {"critical": "c", "normal": "n", "low": "l"}
+"""The letter of each priority in keys."""
+PRIORITIES: Final = {lane: name for name, lane in LANES.items()}
+
+
+def mailbox(agent: object) -> str:
+    """The name of an agent's mailbox, both as a channel and as a group.
+
+    Raises InvalidInput (invalid-name).
+    """
+    return f"@{check_name('agent', agent)}"
+
+
+def check_channel(channel: object) -> str:
+    """Return `channel` if it is a valid name of a channel.
+
+    Raises InvalidInput (invalid-topic, invalid-name).
+    """
+    if channel == BROADCAST:
+        return BROADCAST
+    if isinstance(channel, str) and channel[:1] == "@":
+        return mailbox(channel[1:])
+    if isinstance(channel, str) and channel[:1] in {"~", "!"}:
+        check_group(channel[1:]) if channel[0] == "!" else check_name("session", channel[1:])
+        return channel
+    return check_topic(channel)
+
+
+def check_group(group: object) -> str:
+    """Return `group` if it is a valid name of a group. Raises InvalidInput (invalid-name).
+
+    `@<agent>` is the group that consumes an agent's mailbox.
+    """
+    if isinstance(group, str) and group[:1] == "@":
+        return mailbox(group[1:])
+    return check_name("group", group)
+
+
+def shard_of_channel(channel: str, shards: int) -> int:
+    """The shard of a channel."""
+    if shards <= 1:
+        return 0
+    session = channel[1:] if channel[:1] == "~" else ""
+    return shard_of(session) if is_id(session) else crc32(channel.encode()) % shards

@@ -1,0 +1,1 @@
+"""Messages that are no longer delivered: `client.bus.dead_letters`."""

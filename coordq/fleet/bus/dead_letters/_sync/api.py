@@ -1,0 +1,66 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.bus.dead_letters`: messages that no consumer could handle."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Sequence
+from uuid import uuid4
+
+from coordq.base.number_validation import whole
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import Call, chunks
+from coordq.fleet.bus.dead_letters import calls as bus_dead_letters
+from coordq.fleet.bus.dead_letters.calls import DeadMessage
+
+
+class BusDeadLettersAPI(APIBase):
+    """The messages that were given up, by group. The last 10,000 are kept."""
+
+    def list(
+        self, *, group: str = "", channel: str = "", limit: int = 100
+    ) -> builtins.list[DeadMessage]:
+        """Returns dead letters, newest first, optionally of one group or channel."""
+        whole("limit", limit)
+        found: list[DeadMessage] = []
+        for shard in range(self._shards):
+            before, kept = "+", 0
+            while kept < limit:
+                page = self._engine.run(
+                    bus_dead_letters.list_dead_letters(
+                        shard, before, limit=bus_dead_letters.PAGE_MAX
+                    )
+                )
+                fit = [
+                    letter
+                    for letter in page
+                    if group in {"", letter.group} and channel in {"", letter.channel}
+                ]
+                found += fit
+                kept += len(fit)
+                if len(page) < bus_dead_letters.PAGE_MAX:
+                    break
+                before = page[-1].id.partition("/")[2]
+        found.sort(key=lambda letter: -letter.at_ms)
+        return found[:limit]
+
+    def requeue(self, *ids: str) -> int:
+        """Delivers dead letters again, each to the group that gave it up. Returns their number."""
+        return self._all_of(
+            ids,
+            lambda shard, page: bus_dead_letters.requeue_dead_letters(
+                shard, page, nonce=uuid4().hex
+            ),
+        )
+
+    def purge(self, *ids: str) -> int:
+        """Deletes dead letters. Returns their number."""
+        return self._all_of(ids, bus_dead_letters.purge_dead_letters)
+
+    def _all_of(self, ids: Sequence[str], make: Callable[[int, Sequence[str]], Call[int]]) -> int:
+        done = 0
+        for shard, entries in bus_dead_letters.by_shard(ids, self._shards).items():
+            for page in chunks(entries):
+                amount = self._engine.run(make(shard, page))
+                done += amount
+        return done

@@ -1,0 +1,119 @@
+"""Dead letters of the bus: messages that are not delivered any more unless they are requeued."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
+from coordq.engine.call import Call
+from coordq.errors import InvalidOption
+from coordq.fleet.bus.channel import PRIORITIES
+from coordq.fleet.bus.model import Message, read_message
+
+PAGE_MAX: Final = 500
+KEPT: Final = 10_000
+"""Dead letters that a shard keeps; older ones are deleted."""
+_ID: Final = re.compile(r"([0-9]{1,4})/([0-9]{1,19}-[0-9]{1,19})\Z")
+
+
+@dataclass(frozen=True, slots=True)
+class DeadMessage(JSONFields):
+    """A message that became a dead letter."""
+
+    JSON_HIDDEN: ClassVar = ("header", "body")
+    JSON_PROPERTIES: ClassVar = ("at_ms",)
+
+    id: str
+    """The id of the dead letter, `<shard>/<entry>`, not that of the message."""
+    group: str
+    """The group that failed to handle it; "" if it was dropped from a full channel."""
+    channel: str
+    priority: str
+    reason: str
+    """too many deliveries, expired, shed, rejected, or the reason that its consumer gave."""
+    deliveries: int
+    header: bytes
+    body: bytes
+    traceback: str = ""
+    """Where its listener raised the last exception, up to 8 KiB; "" without one."""
+
+    @property
+    def at_ms(self) -> int:
+        """When it became a dead letter, in milliseconds since 1970, by the clock of Redis."""
+        return int(self.id.partition("/")[2].partition("-")[0])
+
+    def message(self) -> Message:
+        """The message. Raises ValueError if coordq did not write it."""
+        return read_message(
+            self.channel, self.priority, self.header, self.body, attempt=max(1, self.deliveries)
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON. A body that cannot be decoded is shown as text."""
+        try:
+            message: Any = self.message().to_json()
+        except READ_ERRORS:
+            message = {"body": self.body.decode(errors="replace")}
+        return {**message, "message": message.get("id", ""), **JSONFields.to_json(self)}
+
+
+def list_dead_letters(
+    shard: int, before: str = "+", *, limit: int = 100
+) -> Call[list[DeadMessage]]:
+    """List dead letters of a shard, newest first. before: the entry id at which to start."""
+
+    def read(reply: Any) -> list[DeadMessage]:
+        return [_read_dead_message(shard, entry.decode(), fields) for entry, fields in reply]
+
+    return Call("bus/list_dead_letters", shard, (before, limit), read)
+
+
+def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
+    values = dict(zip(fields[::2], fields[1::2], strict=True))
+
+    def text(name: bytes) -> str:
+        return values.get(name, b"").decode(errors="replace")
+
+    deliveries = text(b"n")
+    return DeadMessage(
+        f"{shard}/{entry}",
+        text(b"g"),
+        text(b"c"),
+        PRIORITIES.get(text(b"l"), "normal"),
+        text(b"r"),
+        count_or_zero(deliveries),
+        values.get(b"h", b""),
+        values.get(b"b", b""),
+        text(b"t"),
+    )
+
+
+def by_shard(ids: Sequence[str], shards: int) -> dict[int, list[str]]:
+    """Group ids of dead letters by shard, as entry ids. Raises InvalidOption."""
+    found: dict[int, list[str]] = {}
+    for message_id in ids:
+        match = _ID.match(message_id) if isinstance(message_id, str) else None
+        if match is None or int(match[1]) >= shards:
+            raise InvalidOption(
+                f"{message_id!r} is not the id of a dead letter, such as 0/1763740000000-0: "
+                "`coordq bus dead-letter list` shows them."
+            )
+        found.setdefault(int(match[1]), []).append(match[2])
+    return found
+
+
+def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> Call[int]:
+    """Deliver up to 500 dead letters again, each to its group. Returns how many were requeued.
+
+    The others, or their groups, do not exist any more. nonce: as in `publish`.
+    """
+    return Call("bus/requeue_dead_letters", shard, (nonce, *entries), int)
+
+
+def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:
+    """Delete up to 500 dead letters. Returns how many were deleted."""
+    return Call("bus/purge_dead_letters", shard, tuple(entries), int)

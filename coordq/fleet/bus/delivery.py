@@ -1,0 +1,118 @@
+"""A message that a subscription has received."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from coordq.fleet.bus.causal.clock import MissingMessage
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    redelivery_delay_ms,
+    settlements,
+)
+from coordq.work.tasks import arguments
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.subscriptions.async_subscription import AsyncSubscription
+
+
+class AsyncDelivery:
+    """A received message. It is delivered again unless it is acknowledged in time."""
+
+    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
+
+    def __init__(self, subscription: AsyncSubscription, prefetched: PrefetchedMessage) -> None:
+        self._subscription = subscription
+        self._prefetched = prefetched
+        self._replies = 0
+        self._nonce = ""
+        self.message: Message = prefetched.message
+
+    @property
+    def entry(self) -> EntryAck:
+        """The entry that is acknowledged. For subscriptions."""
+        return self._prefetched.entry
+
+    @property
+    def body(self) -> Any:
+        """The body of the message."""
+        return self.message.body
+
+    @property
+    def topic(self) -> str:
+        """The topic or mailbox to which the message was sent."""
+        return self.message.channel
+
+    @property
+    def group(self) -> str:
+        """The consumer group that received it."""
+        return self.entry.given.group
+
+    @property
+    def missing(self) -> tuple[MissingMessage, ...]:
+        """In causal order: earlier messages that were lost or did not come in time."""
+        return self._prefetched.missing
+
+    async def ack(self) -> None:
+        """Acknowledges the message: this group does not receive it again. Counts also when late."""
+        if self.entry.ack_one():
+            try:
+                await self._subscription.ack(self.entry)
+            except BaseException:
+                self.entry.undo()
+                raise
+
+    async def nack(self, delay: float | None = None, *, reason: str = "") -> None:
+        """Gives the message back. The group receives it again after `delay` seconds.
+
+        delay: by default a second, doubled with each delivery, at most a minute.
+        reason: stored with the message when this was its last delivery, and it is a dead letter.
+        """
+        ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
+        self._subscription.returned(self._prefetched)
+        await self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
+
+    async def reject(self, reason: str) -> None:
+        """Makes the message a dead letter of this group."""
+        await self._settle("d", reason=" ".join(reason.split()))
+
+    async def _settle(self, verdict: str, **more: Any) -> None:
+        if self.entry.finish():
+            try:
+                await self._subscription.settle(settlements(verdict, [self.entry], **more))
+            except BaseException:
+                self.entry.undo()
+                raise
+
+    async def extend_visibility(self) -> bool:
+        """Keeps the message for another visibility timeout. False: another consumer has it."""
+        return await self._subscription.extend_visibility(self._prefetched)
+
+    async def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
+        """Answers a question and acknowledges it. more: this is a part, and others follow.
+
+        Raises InvalidInput (invalid-message) when the message is no question.
+        """
+        await self._reply(body, "part" if more else "last", sender)
+        if not more:
+            await self.ack()
+
+    async def reply_error(self, code: str, message: str, *, sender: str = "") -> None:
+        """Answers a question with an error, which raises AskFailed there, and acknowledges it."""
+        await self._reply({"code": code, "message": message}, "error", sender)
+        await self.ack()
+
+    async def _reply(self, body: Any, how: str, sender: str) -> None:
+        self._replies += 1
+        self._nonce = self._nonce or uuid4().hex
+        await self._subscription.reply(
+            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
+        )
+
+    def __repr__(self) -> str:
+        return f"AsyncDelivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

@@ -1,0 +1,1 @@
+"""Receives the messages for the listeners of a worker."""

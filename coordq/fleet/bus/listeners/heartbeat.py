@@ -1,0 +1,111 @@
+"""What a worker's parent does for the listeners of its children, whose loops may be blocked.
+
+It keeps the worker a member of their consumer groups. And it extends the messages of a child that
+is late in doing so itself, so that no other worker starts them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import count
+from typing import Final
+
+from coordq.base import clock
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.listener_registry import (
+    RENEW_S,
+    GroupVersion,
+    register_listeners,
+    renew_listeners,
+)
+from coordq.fleet.bus.calls.receive import extend_consumer
+from coordq.work.process.redis_outages import last_call
+from coordq.work.worker.child_pool import ChildPool
+from coordq.work.worker.child_process import ChildPhase, ChildProcess
+from coordq.work.worker.ipc import Message
+
+RETRY_S: Final = 1.0
+FULL_EVERY: Final = 30
+"""One in so many renewals registers all groups anew, which keeps their keys from expiring."""
+LATE_MAX_S: Final = 15.0
+"""A child is late after half of its shortest visibility timeout, or after so many seconds."""
+CHECKS: Final = 4
+"""How often a child is checked within the time after which it is late."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ListenerHeartbeat:
+    """Renews group memberships and extends messages for one worker."""
+
+    def __init__(self, engine: AsyncEngine, *, worker: str, child_pool: ChildPool) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._child_pool = child_pool
+        self._versions: dict[int, set[GroupVersion]] = {}
+        """By the index of a child: its groups, which stay while it is restarted."""
+        self._joined: list[set[GroupVersion]] = [set() for _ in range(engine.shards)]
+        """By shard: what children have joined, and the worker has not left."""
+
+    def add_child(self, child: ChildProcess, ready: Message) -> None:
+        """Take note of the groups that a child has joined."""
+        self._versions[child.index] = {GroupVersion(*one) for one in ready["groups"]}
+        for joined in self._joined:
+            joined.update(self._versions[child.index])
+
+    async def renew(self, shard: int) -> None:
+        """Renew the memberships on a shard, for ever. The task heartbeat reports outages."""
+        pause_s = RENEW_S
+        for number in count(1):
+            await asyncio.sleep(pause_s)
+            pause_s = RETRY_S
+            with suppress(CoordqError, TimeoutError):
+                async with asyncio.timeout(RENEW_S):
+                    await self._leave_unused(shard)
+                    await self._renew(shard, full=number % FULL_EVERY == 0)
+                pause_s = RENEW_S
+
+    async def _renew(self, shard: int, *, full: bool) -> None:
+        versions = sorted(self._joined[shard])
+        if versions and not full:
+            others = await self._engine.run(renew_listeners(shard, self._worker, versions))
+            versions = [one for one in versions if one.group in others]
+        for version in versions:
+            await self._engine.run(register_listeners(shard, self._worker, version, "renew"))
+
+    async def _leave_unused(self, shard: int) -> None:
+        for version in self._joined[shard].difference(*self._versions.values()):
+            self._joined[shard].discard(version)  # if the call fails, its lease expires
+            await self._engine.run(register_listeners(shard, self._worker, version, "leave"))
+
+    async def leave(self) -> None:
+        """Leave all groups, if Redis answers."""
+
+        async def leave_all() -> None:
+            for shard in range(self._engine.shards):
+                await self._leave_unused(shard)
+
+        self._versions.clear()
+        await last_call(leave_all(), "the worker could not leave its consumer groups", log=_log)
+
+    async def extend(self, child: ChildProcess, shard: int, visibilities_s: list[float]) -> None:
+        """Extend the messages of a child on a shard whenever it is late, until it has exited."""
+        late_s = min(LATE_MAX_S, min(visibilities_s) / 2)
+        call = extend_consumer(
+            shard,
+            child.consumer,
+            keep_s=max(*visibilities_s, 2 * LATE_MAX_S),
+            hold_ms=round(min(visibilities_s) * 1000),
+        )
+        while child in self._child_pool.children:
+            began = clock.monotonic()
+            if began - child.claim_table.extended_s(shard) > late_s:
+                with suppress(CoordqError, TimeoutError):
+                    async with asyncio.timeout(max(RETRY_S, late_s / 2)):
+                        await self._engine.run(call)
+                    if child.phase is not ChildPhase.EXITED:
+                        child.claim_table.mark_extended(shard, began)
+            await asyncio.sleep(late_s / CHECKS)

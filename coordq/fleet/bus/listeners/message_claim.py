@@ -1,0 +1,195 @@
+"""A message for one listener, in the form of a claim: so the executor can run it like a task."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
+
+from coordq.base.content_hash import digest
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+from coordq.fleet.bus.calls.question_cycle import HeldResource, order_resource, turn_resource
+from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry
+from coordq.fleet.bus.model import PACKED, Message
+from coordq.fleet.bus.sessions.arguments import SessionSpeaker
+from coordq.fleet.bus.sessions.calls import reply_to
+from coordq.work.tasks import ambiguous_values
+from coordq.work.tasks.spec import TaskSpec
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.listener import Listener
+
+_SPECS: Final = 1024
+_VERDICTS_BY_SEVERITY: Final = "axdprn"
+"""The worst comes last: acknowledged, dropped, dead letter, deferred, released, to be retried."""
+
+
+@lru_cache(maxsize=_SPECS)
+def _spec(channel: str, name: str, deliveries: int) -> TaskSpec:
+    return TaskSpec(channel, name, max_attempts=deliveries)
+
+
+@dataclass(slots=True, eq=False)
+class ReceivedEntryState:
+    """One received entry: a message, or several events. It is settled as a whole."""
+
+    received: ReceivedEntry
+    left: int
+    """How many of its messages have not ended."""
+    taken_s: float = 0.0
+    """When it was received, in monotonic seconds."""
+    verdict: str = "a"
+    delay_ms: int = 0
+    reason: str = ""
+
+    def add_verdict(self, verdict: str, *, delay_ms: int = 0, reason: str = "") -> bool:
+        """Add the verdict on one message; true if it was the last. The worst verdict counts."""
+        self.left -= 1
+        if verdict != self.verdict and _VERDICTS_BY_SEVERITY.index(
+            verdict
+        ) > _VERDICTS_BY_SEVERITY.index(self.verdict):
+            self.verdict, self.delay_ms, self.reason = verdict, delay_ms, reason
+        return self.left == 0
+
+
+@dataclass(slots=True, eq=False)
+class MessageClaim:
+    """One message for one listener. It has the attributes of a claim; its fence is the attempt."""
+
+    message: Message
+    listener: Listener
+    entry: ReceivedEntryState
+    """The entry that is settled when the message has ended."""
+    args: bytes
+    """The body, as JSON."""
+    key: str
+    """Identifies this run among all of the process."""
+    shard: int = 0
+    max_deliveries: int = 0
+    """Of its group; 0: those of the listener count."""
+    waits: int = 0
+    """For how many things its handler waits now; see `blocking_waits.waiting`."""
+    replies: int = 0
+    """How many replies were sent, partial ones included."""
+    published_shards: frozenset[int] = frozenset()
+    """Where this run has published."""
+    answered: bool = False
+    """The final reply was sent."""
+    _speaker: SessionSpeaker | None = None
+    _reply_nonce: str = ""
+    crashes: int = 0
+    version: int = 0
+    has_checkpoint: bool = False
+    saved_state: None = None
+
+    @property
+    def session_speaker(self) -> SessionSpeaker | None:
+        """The handler's side of the session that the message belongs to; None without a session."""
+        if self._speaker is None and self.message.turn:
+            name, session_id = self.entry.received.group[1:], self.message.channel[1:]
+            self._speaker = SessionSpeaker(
+                session_id, name, key=self.id, acting=self.listener.agent.name, handles=self.message
+            )
+        return self._speaker
+
+    def reply(self, body: Any, how: str) -> Call[Any]:
+        """Make a reply. how: part, last or error.
+
+        Raises InvalidInput (invalid-message), PayloadTooLarge.
+        """
+        self._reply_nonce = self._reply_nonce or uuid4().hex
+        call = reply_to(
+            self.message,
+            body,
+            self.entry.received.group,
+            number=self.replies + 1,
+            kind=how,
+            sender=self.listener.agent.name,
+            nonce=self._reply_nonce,
+        )
+        self.replies += 1
+        self.answered = how != "part"
+        return call
+
+    @property
+    def nonce_owner(self) -> str:
+        """Names what Redis remembers of the messages that all runs for this message publish."""
+        return f"={digest(self.handled_by, self.id)}"
+
+    def note_published(self, message_id: str) -> str:
+        """Note a message that the handler publishes. Returns `nonce_owner`; "" after its end."""
+        self.published_shards |= {shard_of(message_id)}
+        return self.nonce_owner if self.entry.left else ""
+
+    def holds(self) -> list[HeldResource]:
+        """The resources that this handler holds while it runs, for finding cycles of questions."""
+        listener, message, group = self.listener, self.message, self.entry.received.group
+        members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
+        holds = [HeldResource(message.id)] if self.needs_reply else []
+        if message.turn:
+            holds.append(HeldResource(turn_resource(message.channel[1:], group[1:])))
+        elif any(one.ordered for one in members):
+            holds.append(HeldResource(order_resource(message.channel)))
+        if listener.concurrency:
+            channel = group if listener.reads_mailbox else message.channel
+            others = tuple(one.kind for one in members if one.kind != listener.kind)
+            holds.append(HeldResource(channel, listener.concurrency, listener.kind, others))
+        return holds
+
+    @property
+    def needs_reply(self) -> bool:
+        """Whether the sender waits for a reply and has not got the final one."""
+        return bool(self.message.reply_to) and not self.answered
+
+    @property
+    def id(self) -> str:
+        """The message's id."""
+        return self.message.id
+
+    @property
+    def handled_by(self) -> str:
+        """Group, listener and channel: each may see the same id, and sends its own messages."""
+        return f"{self.entry.received.group} {self.listener.name} {self.message.channel}"
+
+    @property
+    def fence(self) -> int:
+        """Grows with every delivery."""
+        return self.message.attempt
+
+    @property
+    def attempt(self) -> int:
+        """The number of the delivery, from 1."""
+        return self.message.attempt
+
+    @property
+    def name(self) -> str:
+        """The name of the listener: `@<agent>.<function>`."""
+        return self.listener.name
+
+    @property
+    def queue(self) -> str:
+        """The channel of the message."""
+        return self.message.channel
+
+    @property
+    def spec(self) -> TaskSpec:
+        """The specification of a task with as many attempts as there are deliveries."""
+        deliveries = self.max_deliveries or self.listener.max_deliveries
+        spec = _spec(self.message.channel, self.listener.name, deliveries)
+        readings = self.message.other_readings
+        return replace(spec, headers={ambiguous_values.HEADER: readings}) if readings else spec
+
+
+def message_claim(
+    message: Message, listener: Listener, entry: ReceivedEntryState, *, nth: int, shard: int = 0
+) -> MessageClaim:
+    """Make the claim of a message. nth: its number within the entry."""
+    received = entry.received
+    plain = received.place[0] != EVENTS and not received.body.startswith(PACKED)
+    body = received.body if plain else json.dumps(message.body).encode()
+    # a handler that ran past the visibility may be running when the message is delivered again
+    member = f"{received.group}|{received.place}|{received.entry_id}|{id(entry)}|{nth}"
+    return MessageClaim(message, listener, entry, body, member, shard)

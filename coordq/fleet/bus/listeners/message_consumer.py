@@ -1,0 +1,479 @@
+"""Receives messages for the listeners of one child process, and settles them.
+
+The executor runs a message like a task, with the agent's middleware, dependencies and timeouts.
+Only the end means something else: acknowledged, released for another try, or a dead letter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+from uuid import uuid4
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.json_fields import read_json
+from coordq.base.terminal import printable
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable
+from coordq.fleet.bus.calls.receive import (
+    CRASHED,
+    EVENTS,
+    SUSPECT,
+    TRACEBACK_SEPARATOR,
+    ReceivedEntry,
+)
+from coordq.fleet.bus.channel import BROADCAST
+from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
+from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
+from coordq.fleet.bus.listeners.mailbox_takeover import StandInTracker
+from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
+from coordq.fleet.bus.listeners.nonce_expiry import NonceExpiry
+from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
+from coordq.fleet.bus.sessions.calls import SYSTEM, reply_to
+from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
+from coordq.fleet.bus.subscriptions.received_messages import read_messages
+from coordq.work.handlers.listener import Listener
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor.task_runner import KILL_GRACE_S
+from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
+
+REASON_MAX: Final = 200
+DEFERRED_MS: Final = 10_000
+"""After so long a deferred message goes to any consumer, in case its listener has gone."""
+RETRY_MS: Final = 1000
+
+_log = logging.getLogger("coordq.worker")
+
+
+class MessageExecutorProtocol(Protocol):
+    """The part of an executor that a message consumer uses."""
+
+    async def run(self, claim: Any, /) -> TaskOutcome | None:
+        """Run a listener for a message; None releases it as if it had not begun."""
+
+    def cancel(self, member: str, reason: Any, /) -> Any:
+        """Tell the listener to stop: shutdown or lost."""
+
+
+class MessageConsumer:
+    """Consumes messages on all shards, for one child.
+
+    name: `<worker>/<index>`, the same after a restart. slots: how many messages are handled at
+    once. suspect_lock: shared with the tasks of the child.
+    """
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        listeners: Iterable[Listener],
+        *,
+        executor: MessageExecutorProtocol,
+        name: str,
+        slots: int,
+        claim_table: SharedClaimTable,
+        suspect_lock: asyncio.Lock,
+    ) -> None:
+        self._engine = engine
+        self._executor = executor
+        self._claim_table = claim_table
+        self._deadlines_ns: dict[str, int] = {}
+        """By member, for listeners with a timeout: when the parent may kill a blocked child."""
+        self._open = True
+        listeners = tuple(listeners)
+        self._dispatcher = MessageDispatcher(
+            listeners,
+            handle=self._handle,
+            on_room=self._wake_all,
+            slots=slots,
+            suspect_lock=suspect_lock,
+        )
+        self.groups = ListenerGroups(engine, listeners, process=name)
+        self._groups = self.groups.listeners
+        mailboxes = {group for group, members in self._groups.items() if members[0].reads_mailbox}
+        self._stand_ins = StandInTracker(
+            engine, mailboxes, on_change=self._read_mailboxes_of_others
+        )
+        self._refusals = BackgroundTasks()
+        """Tasks that pass on or give up the messages that no listener gets."""
+        self._nonces, self._loops = NonceExpiry(engine), BackgroundTasks()
+        self._consumers = [
+            ShardConsumer(
+                shard,
+                engine=engine,
+                name=claim_table.consumer_name(name),
+                groups=self.groups,
+                claim_table=claim_table,
+                on_received=self._begin,
+                room=self._dispatcher.room,
+                room_of=self._room_of,
+            )
+            for shard in range(engine.shards if listeners else 0)
+        ]
+
+    # -- start and end -------------------------------------------------------------------------
+
+    async def subscribe(self) -> None:
+        """Create all groups: what is published from now on is received, sooner or later."""
+        for consumer in self._consumers:
+            await consumer.subscribe()
+        await self._stand_ins.update_topology()
+
+    async def start(self) -> None:
+        """Start to receive."""
+        for consumer in self._consumers:
+            await consumer.start()
+        self._stand_ins.start()
+        self._loops.keep_running(self._nonces.run)
+
+    def drain(self) -> None:
+        """Take nothing more, and release what has not been started."""
+        self._open = False
+        for consumer in self._consumers:
+            consumer.drain()
+        for consumer, one in self._dispatcher.clear():
+            self._end_message(consumer, one.entry, "r")
+
+    async def wait_until_empty(self) -> None:
+        """Wait, after `drain`, until all handlers have ended and everything is settled."""
+        await self._dispatcher.wait_until_idle()
+        for consumer in self._consumers:
+            await consumer.held.wait_until_empty()
+        await self._refusals.wait()
+
+    def cancel_all(self, reason: str) -> None:
+        """Tell all handlers to stop: shutdown or lost."""
+        for member in list(self._dispatcher.running):
+            self._executor.cancel(member, reason)
+
+    def cancel_expired(self) -> None:
+        """Stop handlers whose message others may have received, as Redis was silent for so long."""
+        for consumer in self._consumers:
+            if consumer.held.expired:
+                for member, owner in list(self._dispatcher.running.items()):
+                    if owner is consumer:
+                        self._executor.cancel(member, "lost")
+
+    def return_stale_prefetch(self) -> None:
+        """Give back prefetched messages that have not started in time: others may be idle."""
+        for consumer, one in self._dispatcher.remove_stale_prefetch():
+            self._defer(consumer, one.entry, one.listener)
+
+    async def close(self) -> None:
+        """Stop to receive, and close the connections."""
+        await self._stand_ins.close()
+        await self._refusals.close()
+        await self._loops.close()
+        await self._nonces.close()
+        for consumer in self._consumers:
+            await consumer.close()
+
+    @property
+    def busy(self) -> bool:
+        """Whether messages are waiting or being handled."""
+        return self._dispatcher.busy
+
+    def _read_mailboxes_of_others(self, names: Iterable[str]) -> None:
+        names = tuple(names)
+        for consumer in self._consumers:
+            consumer.read_mailboxes_of_others(names)
+
+    def _room_of(self, group: str) -> dict[str, int]:
+        listeners = self._groups[self._stand_ins.own_group(group)]
+        return {self.groups.routes[one.name]: self._dispatcher.room_of(one) for one in listeners}
+
+    def _wake_all(self) -> None:
+        """Look for messages on every shard, because there is room for more."""
+        if self._open:
+            for consumer in self._consumers:
+                consumer.wake()
+
+    # -- from a message to its settlement ------------------------------------------------------
+
+    def _begin(self, consumer: ShardConsumer, taken: Sequence[ReceivedEntry]) -> None:
+        now = clock.monotonic()
+        for received in taken:
+            if self._open:
+                self._dispatch(consumer, received, now)
+            else:
+                consumer.settle("r", received)
+        self._dispatcher.start_ready()
+
+    def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
+        """Queue an entry's messages for their listener, or leave them to another consumer."""
+        messages = _messages_in(consumer.shard, received)
+        if not messages:
+            consumer.settle("d", received, reason=UNREADABLE)
+        entry = ReceivedEntryState(received, len(messages), now)
+        for nth, message in enumerate(messages):
+            try:
+                self._dispatch_message(consumer, entry, message, nth)
+            except Exception as error:  # noqa: BLE001 - a bug of ours must not keep it held
+                _log.exception("message %s could not be given to a listener", printable(message.id))
+                self._retry_after_internal_error(consumer, entry, error)
+
+    def _dispatch_message(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, nth: int
+    ) -> None:
+        received = entry.received
+        group = self._stand_ins.own_group(received.group)
+        listener = self.groups.own_listener(group, message.channel, message.kind)
+        if group != received.group and self._is_duplicate_broadcast(received.group, message):
+            why = f"the agent is away, and its stand-in {group} gets the broadcast itself"
+            self._end_message(consumer, entry, "x", reason=why)
+        elif (message.sender or received.suspicion) and (why := self._refusal(received, message)):
+            self._refusals.start(self._give_up(consumer, entry, message, why))
+        elif message.turn and message.kind in SYSTEM and not (listener and listener.kind):
+            # joins and leaves are only for those who listen to them
+            self._end_message(consumer, entry, "a")
+        elif listener is None:
+            self._refusals.start(self._pass_on(consumer, entry, message))
+        else:
+            claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
+            claim.max_deliveries = self.groups.max_deliveries.get(group, 0)
+            self._queue_or_defer(consumer, claim)
+
+    def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
+        received = one.entry.received
+        limits, route = consumer.limits[received.group], self.groups.routes[one.listener.name]
+        if route not in limits:  # the mailbox got another stand-in during the call
+            limits[route] = self._dispatcher.room_of(one.listener)
+        if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
+            self._defer(consumer, one.entry, one.listener)
+            return
+        if received.place[0] != EVENTS:  # the events of an entry stay together
+            limits[route] -= 1
+        self._dispatcher.add(consumer, one)
+
+    def _defer(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener
+    ) -> None:
+        """Leave a message in Redis until its listener has room, in this process or in another."""
+        received, route = entry.received, self.groups.routes[listener.name]
+        if received.group in consumer.limits:
+            consumer.limits[received.group][route] = 0  # what is on its way must not overtake it
+        target = _target(route, received.tried)
+        self._end_message(consumer, entry, "p", delay_ms=DEFERRED_MS, reason=target)
+
+    def _refusal(self, received: ReceivedEntry, message: Message) -> str:
+        """Why no listener may get a message, as `<code>: <text>`; "" if one may."""
+        if received.suspicion == CRASHED:
+            return "crashed: its process ended or stopped answering again, when it ran alone"
+        return self._stand_ins.rejection_reason(received.group, message)
+
+    def _is_duplicate_broadcast(self, group: str, message: Message) -> bool:
+        """Whether this broadcast was read from another's mailbox, and is in our own as well."""
+        if message.channel != BROADCAST or group in self._groups:
+            return False
+        return not self._stand_ins.rejection_reason(self._stand_ins.own_group(group), message)
+
+    async def _pass_on(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message
+    ) -> None:
+        """Leave a message without a listener to a version that has one, or give it up."""
+        received = entry.received
+        outcome = await self._reroute(consumer.shard, received, message, received.tried)
+        if outcome is not None:
+            self._settle(consumer, entry, outcome)
+            return
+        what = (
+            f"kind {message.kind!r}" if received.group[0] == "@" else f"topic {message.channel!r}"
+        )
+        why = f"unhandled: no listener for {what}"
+        if received.tried:
+            why = f"invalid-arguments: no listener for {what} can read it"
+        await self._give_up(consumer, entry, message, why)
+
+    async def reroute(self, one: MessageClaim) -> TaskOutcome | None:
+        """Leave a message that its listener cannot read to another version; None without one."""
+        received = one.entry.received
+        tried = {*received.tried, self.groups.routes[one.name]}
+        return await self._reroute(one.shard, received, one.message, tried)
+
+    async def _reroute(
+        self, shard: int, received: ReceivedEntry, message: Message, tried: Collection[str]
+    ) -> TaskOutcome | None:
+        group = self._stand_ins.own_group(received.group)
+        try:
+            route = await self.groups.other_route(shard, group, message, tried=tried)
+        except CoordqError as error:
+            _log.warning("message %s: cannot look for other versions: %s", message.id, error)
+            return TaskOutcome("release", message.id, message.attempt, b"", RETRY_MS)
+        if not route:
+            return None
+        target = _target(route, tried).encode()
+        return TaskOutcome("reroute", message.id, message.attempt, target, DEFERRED_MS)
+
+    async def _give_up(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, why: str
+    ) -> None:
+        """Make a dead letter of a message that no listener gets, and tell a sender who waits."""
+        why, group = why[:REASON_MAX], entry.received.group
+        _log.error("message %s of %s becomes a dead letter: %s", printable(message.id), group, why)
+        self._end_message(consumer, entry, "d", reason=why)
+        if not message.reply_to:
+            return
+        await consumer.flush()  # so that the sender finds the dead letter when it has the error
+        body = {"code": why.partition(":")[0], "message": why}
+        try:
+            await self._engine.run(
+                reply_to(message, body, group, number=1, kind="error", sender="", nonce=uuid4().hex)
+            )
+        except CoordqError as error:
+            _log.warning("message %s could not be answered: %s", message.id, error)
+
+    def _handle(self, consumer: ShardConsumer, one: MessageClaim) -> Coroutine[Any, Any, bool]:
+        if one.entry.received.suspicion == SUSPECT:
+            return self._run_suspect(consumer, one)
+        return self._run(consumer, one)
+
+    async def _run_suspect(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
+        """Run a message alone. Redis knows its start and end, so a crash between is its own."""
+        mark = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
+        async with self._dispatcher.lock_for_suspect(one, on_end=partial(mark, 0)):
+            if self._open:
+                consumer.settle("s", one.entry.received)
+                await consumer.flush()
+            if not self._open:
+                return self._settle(consumer, one.entry, None)
+            mark(1)
+            succeeded = await self._run(consumer, one)
+            await consumer.flush()
+            return succeeded
+
+    async def _run_with_deadline(self, one: MessageClaim) -> TaskOutcome | None:
+        """Run a listener with a timeout, which only the parent can enforce on a blocked loop."""
+        deadlines = self._deadlines_ns
+        deadline_s = clock.monotonic() + one.listener.timeout_ms / 1000 + KILL_GRACE_S
+        deadlines[one.key] = int(deadline_s * 1e9)
+        self._claim_table.put(CounterField.LISTENER_DEADLINE, min(deadlines.values()))
+        try:
+            return await self._executor.run(one)
+        finally:
+            del deadlines[one.key]
+            self._claim_table.put(
+                CounterField.LISTENER_DEADLINE, min(deadlines.values(), default=0)
+            )
+
+    async def _run(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
+        """Run a listener for a message, and settle it; true if it succeeded."""
+        try:
+            if one.listener.timeout_ms:
+                outcome = await self._run_with_deadline(one)
+            else:
+                outcome = await self._executor.run(one)
+            if outcome and one.needs_reply and (why := await self._answer(one, outcome)):
+                self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
+                return False
+            if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
+                self._nonces.add(one)
+            return self._settle(consumer, one.entry, outcome)
+        except (GeneratorExit, asyncio.CancelledError) as error:
+            # The listener has closed or cancelled its asyncio task; the message must not stay held.
+            self._end_message(
+                consumer, one.entry, "n", delay_ms=RETRY_MS, reason=type(error).__name__
+            )
+            raise
+        except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
+            _log.exception("message %s (%s) could not be handled", one.id, one.name)
+            self._retry_after_internal_error(consumer, one.entry, error)
+            return False
+
+    def _retry_after_internal_error(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, error: Exception
+    ) -> None:
+        why = f"internal: {error}"[:REASON_MAX]
+        self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
+
+    async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> str:
+        """Reply with the handler's result, or with the error if it failed for good.
+
+        Returns why the question must be delivered again, if Redis cannot store the result now.
+        """
+        try:
+            if outcome.kind == "succeeded":
+                await self._engine.run(one.reply(read_json(outcome.body), "last"))
+            elif outcome.kind == "failed":
+                error = {"code": "failed", "message": _reason(outcome)}
+                cause = read_json(outcome.body)
+                if cause["reason"] in PROPAGATED_ERRORS:
+                    error = {"code": cause["reason"], "message": cause["message"]}
+                await self._engine.run(one.reply(error, "error"))
+        except CoordqError as error:
+            _log.warning("message %s (%s) could not be answered: %s", one.id, one.name, error)
+            is_temporary = isinstance(error, RedisFull | RedisUnreachable | ReadOnly)
+            if is_temporary and outcome.kind == "succeeded":
+                return f"{error.code}: its answer could not be stored"
+        return ""
+
+    def _settle(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, outcome: TaskOutcome | None
+    ) -> bool:
+        """Settle an entry by the outcome of its message; true if it succeeded."""
+        kind = "lost" if outcome is None else outcome.kind
+        if kind == "succeeded":
+            self._end_message(consumer, entry, "a")
+            return True
+        if outcome is None or kind == "release":
+            self._end_message(consumer, entry, "r", delay_ms=outcome.delay_ms if outcome else 0)
+        elif kind == "reroute":
+            target = outcome.body.decode()
+            self._end_message(consumer, entry, "p", delay_ms=outcome.delay_ms, reason=target)
+        elif kind in {"failed", "cancelled"}:
+            self._end_message(consumer, entry, "d", reason=_reason_and_traceback(outcome))
+        else:
+            why = _reason_and_traceback(outcome) if kind == "retry" else kind
+            self._end_message(consumer, entry, "n", delay_ms=outcome.delay_ms, reason=why)
+        return False
+
+    def _end_message(
+        self,
+        consumer: ShardConsumer,
+        entry: ReceivedEntryState,
+        verdict: str,
+        *,
+        delay_ms: int = 0,
+        reason: str = "",
+    ) -> None:
+        if entry.add_verdict(verdict, delay_ms=delay_ms, reason=reason):
+            consumer.settle(
+                entry.verdict, entry.received, delay_ms=entry.delay_ms, reason=entry.reason
+            )
+
+
+def _messages_in(shard: int, received: ReceivedEntry) -> Sequence[Message]:
+    """The message or the events of an entry; none if it is unreadable."""
+    try:
+        plain = received.place[0] != EVENTS
+        return (received.message(),) if plain else tuple(read_messages(shard, received))
+    except READ_ERRORS:
+        return ()
+
+
+def _reason(outcome: TaskOutcome) -> str:
+    """The reason of an outcome on one line: `<reason>: <type>: <message>`."""
+    try:
+        error: Mapping[str, Any] = read_json(outcome.body)
+        summary = f"{error['reason']}: {error['type']}: {error['message']}"
+    except READ_ERRORS:
+        summary = outcome.kind
+    return " ".join(summary.split())[:REASON_MAX]
+
+
+def _reason_and_traceback(outcome: TaskOutcome) -> str:
+    """The reason of an outcome as a settlement takes it for a dead letter."""
+    try:
+        return f"{_reason(outcome)}{TRACEBACK_SEPARATOR}{read_json(outcome.body)['traceback']}"
+    except READ_ERRORS:
+        return _reason(outcome)
+
+
+def _target(route: str, tried: Iterable[str]) -> str:
+    """Where a message is deferred, and who could not read it, as a settlement takes it."""
+    return f"{route} {','.join(sorted(tried))}"

@@ -1,0 +1,273 @@
+"""Receives messages from one shard for a child process, and settles them.
+
+One connection settles what was handled and takes what is next, in one round trip. Meanwhile
+verdicts collect, and the next call takes all of them: immediate when little happens, batched under
+load. While there is nothing to take, another connection waits for wake-ups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import count
+from typing import Final
+from uuid import uuid4
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.errors import CoordqError
+from coordq.fleet.bus.calls.listener_registry import register_listeners
+from coordq.fleet.bus.calls.receive import (
+    BATCH_MAX,
+    ListenerLimits,
+    ReceivedEntry,
+    ReceiveResult,
+    Settlement,
+    ack_and_receive,
+    settle_all,
+)
+from coordq.fleet.bus.listeners.held_messages import HeldMessages
+from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
+from coordq.fleet.bus.listeners.wakeup_waiter import WakeupWaiter
+from coordq.work.process.redis_outages import RefusalBackoff
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+
+SETTLED_MAX: Final = 500
+"""Verdicts in one call."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ShardConsumer:
+    """The consumer of one shard. `start` it, `drain` it, `close` it.
+
+    on_received: called with what was taken. room: how many more messages may be taken. room_of:
+    the same for each listener of a group, by route.
+    """
+
+    def __init__(
+        self,
+        shard: int,
+        *,
+        engine: AsyncEngine,
+        name: str,
+        groups: ListenerGroups,
+        claim_table: SharedClaimTable,
+        on_received: Callable[[ShardConsumer, Sequence[ReceivedEntry]], None],
+        room: Callable[[], int],
+        room_of: Callable[[str], dict[str, int]],
+    ) -> None:
+        self.shard = shard
+        visibility_s = min(group.visibility_s for group in groups.settings)
+        self.held = HeldMessages(shard, claim_table=claim_table, visibility_s=visibility_s)
+        self._engine = engine
+        self._name = name
+        self._groups = {version.group: version for version in groups.versions}
+        self._room_of, self._adopt_max_deliveries = room_of, groups.adopt_max_deliveries
+        self.limits: ListenerLimits = {}
+        """How many messages of the current call each listener may get."""
+        self._without_room: list[tuple[str, str]] = []
+        """Group and route of the listeners that the last call took nothing for."""
+        self._calls = 0
+        self._flushes: list[asyncio.Event] = []
+        self._others_mailboxes: tuple[str, ...] = ()
+        """Mailboxes of others that are read in their place; this consumer does not create them."""
+        self._on_received = on_received
+        self._room = room
+        self._open = True
+        self._joined = False
+        self._refusals = RefusalBackoff(_log)
+        self._nonces = _nonces()
+        self._verdicts: list[tuple[str, ReceivedEntry, int, str]] = []
+        self._fetch_wanted = True
+        """There may be messages to take."""
+        self._wakeup = asyncio.Event()
+        """There are verdicts to send, or messages may be taken."""
+        self._wakeup_waiter = WakeupWaiter(
+            shard,
+            engine=engine,
+            consumer=name,
+            groups=groups.settings,
+            room=room,
+            room_of=room_of,
+            on_wakeup=self._schedule_fetch,
+            on_refusal=self._pause,
+        )
+        self._due: asyncio.TimerHandle | None = None
+        self._connection: DedicatedConnection | None = None
+        self._tasks = BackgroundTasks()
+
+    # -- start and end -------------------------------------------------------------------------
+
+    async def subscribe(self, names: Iterable[str] | None = None) -> None:
+        """Join all groups, or those of these names: from now on they miss no message."""
+        worker = self._name.rpartition("/")[0]
+        for name in self._groups if names is None else names:
+            join = register_listeners(self.shard, worker, self._groups[name], "join")
+            self._adopt_max_deliveries(name, await self._engine.run(join))
+
+    async def start(self) -> None:
+        """Start to receive."""
+        self._connection = await self._engine.dedicated(self.shard)
+        self._tasks.keep_running(partial(self._work, self._connection))
+        self._tasks.keep_running(partial(self.held.extend, self._engine, self._name))
+        await self._wakeup_waiter.open()
+
+    def drain(self) -> None:
+        """Take nothing more; what was taken can still be settled."""
+        self._open = False
+        self._wakeup_waiter.stop()
+        self._wakeup.set()
+
+    async def close(self) -> None:
+        """Close the connections. What is not settled goes to others when its visibility ends."""
+        self.drain()
+        if self._due is not None:
+            self._due.cancel()
+        await self._tasks.close()
+        await self._wakeup_waiter.close()
+        if self._connection is not None:
+            await self._connection.close()
+
+    # -- receiving and settling ----------------------------------------------------------------
+
+    def settle(
+        self, verdict: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
+    ) -> None:
+        """Queue the verdict on an entry, see `bus.receive.Settlement`."""
+        self._verdicts.append((verdict, received, delay_ms, reason))
+        if verdict != "a":
+            self._fetch_wanted = True  # to learn when it is due again
+        self._wakeup.set()
+
+    async def flush(self) -> None:
+        """Wait until Redis has all verdicts that were queued."""
+        self._flushes.append(flushed := asyncio.Event())
+        self._wakeup.set()
+        await flushed.wait()
+
+    def read_mailboxes_of_others(self, names: Iterable[str]) -> None:
+        """Read these mailboxes as well, in place of the former ones."""
+        self._others_mailboxes = tuple(sorted(names))
+        self._wakeup_waiter.watch(self._others_mailboxes)
+        self._schedule_fetch()
+
+    def wake(self) -> None:
+        """Take more messages: there is room."""
+        self._wakeup.set()
+
+    def _current_limits(self) -> ListenerLimits:
+        """The room of all listeners. Groups take turns in coming first."""
+        names = [*self._groups, *self._others_mailboxes]
+        first = self._calls % len(names)
+        return {name: self._room_of(name) for name in names[first:] + names[:first]}
+
+    def _wanted(self) -> int:
+        """How many messages to ask for now."""
+        wanted = self._fetch_wanted or any(
+            self._room_of(group).get(route) for group, route in self._without_room
+        )
+        return min(BATCH_MAX, self._room()) if self._open and wanted else 0
+
+    async def _work(self, connection: DedicatedConnection) -> None:
+        while True:
+            want = self._wanted()
+            if not self._verdicts and not want and not self._flushes:
+                self._wakeup.clear()
+                await self._wakeup.wait()
+                continue
+            batch, self._verdicts = self._verdicts[:SETTLED_MAX], self._verdicts[SETTLED_MAX:]
+            flushes = 0 if self._verdicts else len(self._flushes)
+            try:
+                await self._exchange(connection, batch, want)
+            except CoordqError as error:
+                self._verdicts[:0] = batch
+                self._fetch_wanted = True
+                await self._pause(error)
+                continue
+            self._refusals.logged = False
+            for _ in range(flushes):
+                self._flushes.pop(0).set()
+
+    async def _exchange(
+        self,
+        connection: DedicatedConnection,
+        batch: Sequence[tuple[str, ReceivedEntry, int, str]],
+        want: int,
+    ) -> None:
+        limits = self.limits = self._current_limits()
+        if want:
+            self._calls += 1
+            self._fetch_wanted = False  # before the call: a wake-up may come during it
+            self._without_room = [
+                (group, route)
+                for group, routes in limits.items()
+                for route, room in routes.items()
+                if not room
+            ]
+        taken = await connection.run(
+            ack_and_receive(
+                self.shard,
+                self._name,
+                [*limits],
+                limit=want,
+                nonce=next(self._nonces),
+                settlements=_settlements(batch),
+                is_first_call=not self._joined,
+                listener_limits=limits,
+                hold_ms=self.held.hold_ms,
+                interrupt_wait=self._wakeup_waiter.resume(limits),
+            )
+        )
+        self._joined = True
+        settled = (received for verdict, received, _, _ in batch if verdict != "s")
+        self.held.update(settled=settled, taken=taken.entries)
+        missing = [name for name in taken.missing_groups if name in self._groups]
+        if want:
+            self._receive(taken, want, again=bool(missing))
+        if missing:
+            await self.subscribe(missing)
+
+    def _receive(self, taken: ReceiveResult, want: int, *, again: bool) -> None:
+        self._fetch_wanted |= taken.more or len(taken.entries) >= want or again
+        if not self._fetch_wanted:
+            self._wakeup_waiter.enable()
+        if taken.next_due_ms is not None:
+            self._schedule_redelivery_fetch(taken.next_due_ms)
+        if taken.entries:
+            self._on_received(self, taken.entries)
+
+    def _schedule_redelivery_fetch(self, due_ms: int) -> None:
+        """Take again when an entry is due for redelivery: no wake-up is sent for that."""
+        if self._due is not None:
+            self._due.cancel()
+        loop = asyncio.get_running_loop()
+        self._due = loop.call_later(due_ms / 1000 + 0.001, self._schedule_fetch)
+
+    def _schedule_fetch(self) -> None:
+        self._fetch_wanted = True
+        self._wakeup_waiter.disable()
+        self._wakeup.set()
+
+    async def _pause(self, error: CoordqError) -> None:
+        await self._refusals.pause("receiving messages", error)
+
+
+def _nonces() -> Iterator[str]:
+    """Numbers with a random prefix, so that a successor of the same name has others."""
+    life = uuid4().hex[:8]
+    return (f"{life}{number}" for number in count(1))
+
+
+def _settlements(batch: Iterable[tuple[str, ReceivedEntry, int, str]]) -> list[Settlement]:
+    """Group equal verdicts into one settlement each."""
+    alike: dict[tuple[str, int, str], list[ReceivedEntry]] = {}
+    for verdict, received, delay_ms, reason in batch:
+        alike.setdefault((verdict, delay_ms, reason), []).append(received)
+    return [
+        settlement
+        for (verdict, delay_ms, reason), many in alike.items()
+        for settlement in settle_all(verdict, many, delay_ms=delay_ms, reason=reason)
+    ]

@@ -1,0 +1,178 @@
+"""Wakes an idle consumer: by an entry that publishers leave for it, or by a check now and then.
+
+Publishers leave a wake-up for one of the consumers that wait. A consumer without room passes it on,
+and ignores the wake-ups of that group or listener until it has room again.
+A wake-up can be lost with the consumer that took it. So every few seconds plain commands check
+whether there are messages anyway: that is cheaper than to receive, mostly in vain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.errors import CoordqError
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import ListenerLimits, extend_visibility
+from coordq.fleet.bus.subscriptions.prefetch_buffer import EVENTS_EVERY_S
+
+BLOCK_S: Final = 2.0
+BLOCK_MAX_S: Final = 6.0
+"""A third of the visibility, within these bounds: so expired messages are seen in time."""
+MARKER_MS: Final = 60_000
+SIGN_OF_LIFE_S: Final = 20.0
+"""How often Redis hears of the consumer at least: after a minute it counts as dead."""
+
+
+class WakeupWaiter:
+    """Waits for one consumer on one shard. `enable` it after each fetch that found nothing.
+
+    room: how many messages the consumer would take. room_of: the same for each listener of a
+    group, by route. on_wakeup: called when there may be messages.
+    on_refusal: awaited when Redis refuses a command.
+    """
+
+    def __init__(
+        self,
+        shard: int,
+        *,
+        engine: AsyncEngine,
+        consumer: str,
+        groups: Sequence[ConsumerGroup],
+        room: Callable[[], int],
+        room_of: Callable[[str], dict[str, int]],
+        on_wakeup: Callable[[], None],
+        on_refusal: Callable[[CoordqError], Awaitable[None]],
+    ) -> None:
+        self._shard = shard
+        self._engine = engine
+        self._consumer = consumer
+        self._names = tuple(group.name for group in groups)
+        self._reads_events = any(group.wants_events for group in groups)
+        visibility_s = min(group.visibility_s for group in groups)
+        self._block_s = max(BLOCK_S, min(BLOCK_MAX_S, visibility_s / 3))
+        self._room = room
+        self._room_of = room_of
+        self._ignored: set[str] = set()
+        """Names of the markers that it does not wait for."""
+        self._on_wakeup = on_wakeup
+        self._on_refusal = on_refusal
+        self._enabled = asyncio.Event()
+        self._last_contact_s = 0.0
+        """When Redis last heard of the consumer."""
+        self._connection: DedicatedConnection | None = None
+        self._tasks = BackgroundTasks()
+
+    async def open(self) -> None:
+        """Start to wait."""
+        self._connection = await self._engine.dedicated(self._shard)
+        self.watch()
+
+    def watch(self, others: Sequence[str] = ()) -> None:
+        """Wait for the consumer's own groups, and for these mailboxes of others."""
+        self.stop()
+        if self._connection is not None:
+            self._tasks.keep_running(
+                partial(self._watch, self._connection, (*self._names, *others))
+            )
+
+    def stop(self) -> None:
+        """Stop to wait: a wake-up that came now would be lost."""
+        self._tasks.cancel()
+
+    async def close(self) -> None:
+        """Stop to wait, and close the connection."""
+        await self._tasks.close()
+        if self._connection is not None:
+            await self._connection.close()
+
+    def enable(self) -> None:
+        """Wait for wake-ups from now on: a fetch has just found nothing."""
+        self._last_contact_s = clock.monotonic()
+        self._enabled.set()
+
+    def disable(self) -> None:
+        """Wait for no more wake-ups: a fetch is on its way."""
+        self._enabled.clear()
+
+    def resume(self, limits: ListenerLimits) -> bool:
+        """Wait again for all that have room now; true if the current wait has to be interrupted."""
+        if not self._ignored:
+            return False
+        resumed = self._ignored & {name for name, room in _markers(limits).items() if room}
+        self._ignored -= resumed
+        return bool(resumed)
+
+    async def _watch(self, connection: DedicatedConnection, names: Sequence[str]) -> None:
+        root = keys.root(self._engine.namespace, self._shard)
+        limits = {group: self._room_of(group) for group in names}
+        markers = {bu_keys.marker(root, name).encode(): name for name in _markers(limits)}
+        interrupt = bu_keys.marker(root, f"|{self._consumer}")
+        block_s = EVENTS_EVERY_S if self._reads_events else self._block_s
+        while True:
+            await self._enabled.wait()
+            watched = [key for key, name in markers.items() if name not in self._ignored]
+            try:
+                timeout_s = block_s * random.uniform(0.9, 1.0)
+                wakeup = await connection.block(
+                    "BZPOPMIN", interrupt, *watched, timeout_s=timeout_s
+                )
+                if wakeup is None:
+                    if not await self._may_have_messages(connection, root, names):
+                        continue
+                elif wakeup[0] not in markers:
+                    continue
+                elif not self._has_room(markers[wakeup[0]]):
+                    await self._pass_on(connection, *wakeup)
+            except CoordqError as error:
+                await self._on_refusal(error)
+            self._on_wakeup()
+
+    def _has_room(self, marker: str) -> bool:
+        if not self._room():
+            return False
+        group = marker.partition("|")[0]
+        if not _markers({group: self._room_of(group)}).get(marker):
+            self._ignored.add(marker)
+        return marker not in self._ignored
+
+    @staticmethod
+    async def _pass_on(
+        connection: DedicatedConnection, key: bytes, member: bytes, score: bytes
+    ) -> None:
+        """Put a wake-up back, for a consumer that has room."""
+        await connection.attempt(("ZADD", key, score, member), ("PEXPIRE", key, MARKER_MS))
+
+    async def _may_have_messages(
+        self, connection: DedicatedConnection, root: str, names: Sequence[str]
+    ) -> bool:
+        """Whether there may be messages, or a group has gone. Events cannot be seen this way."""
+        if self._reads_events:
+            return True
+        if clock.monotonic() - self._last_contact_s > SIGN_OF_LIFE_S:
+            await connection.run(extend_visibility(self._shard, self._consumer, ()))
+            self._last_contact_s = clock.monotonic()
+        some = [
+            key(root, name) for name in names for key in (bu_keys.unread_index, bu_keys.in_flight)
+        ]
+        groups = ("HMGET", bu_keys.groups(root), *self._names)
+        replies = await connection.attempt(groups, ("EXISTS", *some))
+        return replies is None or None in replies[0] or replies[1] > 0
+
+
+def _markers(limits: ListenerLimits) -> dict[str, int]:
+    """The names of the markers of all groups and their listeners, with the room of each."""
+    markers = {}
+    for group, routes in limits.items():
+        markers[group] = max(routes.values())
+        for route, room in routes.items():
+            markers[f"{group}|{route}"] = room
+    return markers

@@ -1,0 +1,426 @@
+"""Messages, and how they are encoded.
+
+An entry of a Redis stream has the fields `h`, the envelope as JSON with keys of one letter; `b`,
+the body; and perhaps `x`, the time at which it expires. The channel and the priority
+follow from the name of the stream.
+
+Encodes the bodies of messages as JSON, compressed on request.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import zlib
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from pydantic_core import from_json, to_json
+
+from coordq.base.ids import created_ms, is_id, new_id
+from coordq.base.json_fields import read_json
+from coordq.base.names import TRACEPARENT
+from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
+from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge
+from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
+from coordq.fleet.bus.channel import LANES
+
+TEXT_MAX: Final = 200
+"""Characters of texts in the envelope, such as the sender."""
+OTHER_READINGS_MAX: Final = 4096
+EXPIRES_MAX_S: Final = 365 * 86_400
+SCHEMA_MAX: Final = 1_000_000
+
+
+class Message(NamedTuple):
+    """A message as its consumer sees it. It is a tuple for speed."""
+
+    id: str
+    """22 characters, created by the sender. Ids sort by time."""
+    channel: str
+    """The topic, or `@<agent>`, `*`, `~<session>`."""
+    body: Any
+    """Any JSON value."""
+    sender: str = ""
+    """The name of an agent, or any other name that the sender chose."""
+    kind: str = "message"
+    """`message`, `ask`, `event`, `gap`, or a word of your own."""
+    priority: str = "normal"
+    """critical, normal or low."""
+    correlation_id: str = ""
+    """Groups related messages. A reply has that of its request."""
+    causation_id: str = ""
+    """The id of the message or task that caused it."""
+    trace: str = ""
+    """W3C traceparent."""
+    schema: int = 1
+    """Version of the format of the body."""
+    reply_to: str = ""
+    """Where the sender waits for a reply, see `fleet/bus/calls/publish.py`; "" if it does not."""
+    attempt: int = 1
+    """Number of this delivery to the group, from 1."""
+    expires_ms: int = 0
+    """When it expires, in milliseconds since 1970 by the clock of Redis; 0 means never."""
+    turn: int = 0
+    """The number of the turn in a session, from 1; 0 for other messages."""
+    topology_version: int = 0
+    """The version of the topology that allowed it; 0 if none was checked."""
+    clock: CausalClock | None = None
+    """Its predecessors, if it was published in causal order."""
+    hops: int = 0
+    """How many messages in a row have led to this one, each through a listener."""
+    via: str = ""
+    """The last channels of those messages, each once, separated by spaces."""
+    other_readings: str = ""
+    """Other readings of fields that were typed as key=value, see `tasks/ambiguous_values.py`."""
+
+    @property
+    def topic(self) -> str:
+        """The same as `channel`."""
+        return self.channel
+
+    @property
+    def sent_ms(self) -> int:
+        """When the sender created it, in milliseconds since 1970; 0 if unknown."""
+        return created_ms(self.id) if is_id(self.id) else 0
+
+    def compare(self, other: Message) -> CausalRelation:
+        """What this message is to the other one: before, after, concurrent, or the same.
+
+        It is before if the other's publisher had sent or seen it, directly or through any chain of
+        messages. It is unknown if one was published without `causal=`, or if the later one knows of
+        128 publishers that have published since the earlier one. Raises InvalidInput
+        (invalid-message).
+        """
+        if not isinstance(other, Message):
+            raise InvalidInput(
+                f"{other!r:.60} is not a message: pass `delivery.message`.", code="invalid-message"
+            )
+        if self.clock is not None and other.clock is not None:
+            return self.clock.compare(other.clock)
+        return CausalRelation.SAME if self.id == other.id else CausalRelation.UNKNOWN
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, without what only coordq needs."""
+        hidden = ("reply_to", "topology_version", "clock", "hops", "via", "other_readings")
+        values = {name: one for name, one in self._asdict().items() if name not in hidden}
+        return {**values, "sent_ms": self.sent_ms}
+
+
+class OutgoingMessage(NamedTuple):
+    """An encoded message that is about to be published."""
+
+    id: str
+    channel: str
+    lane: str
+    """The letter of its priority, see `channel.LANES`."""
+    header: bytes
+    body: bytes
+    expires_ms: int = 0
+    """Time from its publication until it expires; 0 means never."""
+
+    def with_clock(self, clock: CausalClock) -> OutgoingMessage:
+        """A copy with a clock in its envelope."""
+        header = b'%b,"o":%b}' % (self.header[:-1], clock.text(self.channel))
+        return self._replace(header=header)
+
+
+class EnvelopeTemplate(NamedTuple):
+    """An encoded envelope without an id, for many messages."""
+
+    lane: str
+    rest: bytes
+    """The part of the envelope after the id."""
+    expires_ms: int
+    compress: bool
+
+    def encode_message(self, channel: str, body: Any, id_: str) -> OutgoingMessage:
+        """Encode a message for a valid channel. Raises as `body.dump`."""
+        header = b'{"i":"%b"%b}' % (id_.encode(), self.rest)
+        text = dump(body, compress=self.compress)
+        return OutgoingMessage(id_, channel, self.lane, header, text, self.expires_ms)
+
+
+def new_template(
+    *,
+    priority: str = "normal",
+    sender: str = "",
+    kind: str = "message",
+    correlation_id: str = "",
+    causation_id: str = "",
+    trace: str = "",
+    schema: int = 1,
+    reply_to: str = "",
+    topology_version: int = 0,
+    hops: int = 0,
+    via: str = "",
+    other_readings: str = "",
+    expires: float | timedelta | None = None,
+    compress: bool = False,
+) -> EnvelopeTemplate:
+    """Create a template from the options of `publish`.
+
+    expires: seconds or a timedelta, after which the message is not delivered any more. compress:
+    compress bodies of 4 KiB or more.
+    Raises InvalidInput (invalid-message), InvalidOption (invalid-time).
+    """
+    lane = LANES.get(priority) if isinstance(priority, str) else None
+    if lane is None:
+        raise InvalidInput(
+            f"priority={priority!r}: use one of {', '.join(LANES)}.", code="invalid-message"
+        )
+    fields: dict[str, object] = {
+        "sender": sender,
+        "kind": kind if kind != "message" else "",
+        "correlation_id": correlation_id,
+        "causation_id": causation_id,
+        "trace": trace,
+        "schema": "" if type(schema) is int and schema == 1 else schema,
+        "reply_to": reply_to,
+        "topology_version": topology_version or "",
+        "hops": hops or "",
+        "via": via,
+        "other_readings": other_readings,
+    }
+    return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress)
+
+
+def encode_message(
+    channel: str,
+    body: Any,
+    *,
+    id: str | None = None,  # noqa: A002 - that is what it is
+    shard: int = 0,
+    **envelope: Any,
+) -> OutgoingMessage:
+    """Encode one message for a valid channel. Options as for `new_template`.
+
+    id: from coordq.new_id; by default a new one. Raises InvalidInput (invalid-message),
+    PayloadTooLarge.
+    """
+    if id is not None and (not isinstance(id, str) or not is_id(id)):
+        raise InvalidInput(f"id={id!r}: give an id from coordq.new_id().", code="invalid-message")
+    return new_template(**envelope).encode_message(channel, body, id or new_id(shard))
+
+
+def _encode_fields(fields: dict[str, object]) -> bytes:
+    """Encode the envelope without the id and without empty fields."""
+    encoded: dict[str, object] = {}
+    for field, value in fields.items():
+        if value != "":
+            key, check = _ENCODED[field]
+            encoded[key] = check(field, value)
+    if not encoded:
+        return b""
+    try:
+        text = json.dumps(encoded, separators=(",", ":"), ensure_ascii=False).encode()
+    except UnicodeEncodeError as error:
+        raise InvalidInput(
+            "The envelope holds half a surrogate pair: use Unicode.", code="invalid-message"
+        ) from error
+    return b"," + text[1:-1]
+
+
+def _check_text(field: str, value: object, longest: int = TEXT_MAX) -> str:
+    if not isinstance(value, str) or not 1 <= len(value) <= longest:
+        raise InvalidInput(
+            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters.",
+            code="invalid-message",
+        )
+    return value
+
+
+def _check_trace(field: str, value: object) -> str:
+    if not isinstance(value, str) or TRACEPARENT.match(value) is None:
+        raise InvalidInput(
+            f"{field}={str(value)[:60]!r} is not a W3C traceparent, such as "
+            "'00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01'.",
+            code="invalid-message",
+        )
+    return value
+
+
+def _check_version(field: str, value: object) -> int:
+    if not is_whole(value, 1, SCHEMA_MAX):
+        raise InvalidInput(
+            f"{field}={value!r}: give a whole number from 1 to {SCHEMA_MAX:,}.",
+            code="invalid-message",
+        )
+    return value
+
+
+def _expires_ms(expires: object) -> int:
+    if expires is None:
+        return 0
+    seconds = expires.total_seconds() if isinstance(expires, timedelta) else expires
+    if not is_number(seconds, 0, EXPIRES_MAX_S) or seconds == 0:
+        raise InvalidOption(
+            f"expires={expires!r}: give seconds or a timedelta, above 0 and up to a year.",
+            code="invalid-time",
+            option="expires",
+        )
+    return max(1, round(seconds * 1000))
+
+
+_ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
+    "sender": ("f", _check_text),
+    "kind": ("k", _check_text),
+    "correlation_id": ("c", _check_text),
+    "causation_id": ("a", _check_text),
+    "trace": ("t", _check_trace),
+    "schema": ("s", _check_version),
+    "reply_to": ("r", _check_text),
+    "topology_version": ("v", _check_version),
+    "hops": ("h", _check_version),
+    "via": ("w", _check_text),
+    "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
+}
+_ONLY_ID: Final = 30
+"""Bytes of an envelope with only an id, as most messages have."""
+_FIELDS: Final = {
+    "i": ("id", str),
+    "f": ("sender", str),
+    "k": ("kind", str),
+    "c": ("correlation_id", str),
+    "a": ("causation_id", str),
+    "t": ("trace", str),
+    "s": ("schema", int),
+    "r": ("reply_to", str),
+    "v": ("topology_version", int),
+    "h": ("hops", int),
+    "w": ("via", str),
+    "u": ("other_readings", str),
+}
+
+
+def read_message(
+    channel: str,
+    priority: str,
+    header: bytes,
+    body: bytes,
+    *,
+    attempt: int = 1,
+    expires_ms: int = 0,
+    turn: int = 0,
+) -> Message:
+    """Decode an entry of a stream. Raises ValueError if coordq did not write it."""
+    if len(header) == _ONLY_ID and header[:6] == b'{"i":"' and header[28:] == b'"}':
+        id_, value = header[6:28].decode(), load(body)
+        return Message(
+            id_, channel, value, "", "message", priority, "", "", "", 1, "", attempt, expires_ms
+        )
+    encoded = read_json(header)
+    if type(encoded) is not dict:
+        raise ValueError("an envelope is a JSON object")
+    clock = encoded.pop("o", None)
+    fields: dict[str, Any] = {} if clock is None else {"clock": read_clock(clock, channel)}
+    for key, value in encoded.items():
+        known = _FIELDS.get(key)  # a newer version may have more fields
+        if known is not None:
+            if type(value) is not known[1]:
+                raise ValueError(f"{known[0]} of an envelope is {value!r}")
+            fields[known[0]] = value
+    if "id" not in fields:
+        raise ValueError("an envelope has an id")
+    return Message(
+        channel=channel,
+        priority=priority,
+        body=load(body),
+        attempt=attempt,
+        expires_ms=expires_ms,
+        turn=turn,
+        **fields,
+    )
+
+
+BODY_MAX: Final = 1024 * 1024
+"""Bytes of JSON in one message, before compression."""
+DEPTH_MAX: Final = 100
+VALUES_MAX: Final = 2**19
+COMPRESS_FROM: Final = 4096
+"""Smaller bodies, in bytes, are never compressed."""
+PACKED: Final = b"Z:"
+"""Prefix of a compressed body. No JSON begins with it."""
+
+_SCALARS: Final = frozenset({str, int, bool, type(None)})
+
+
+def dump(body: Any, *, compress: bool = False) -> bytes:
+    """`body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
+    if type(body) not in _SCALARS and not _is_simple(body):
+        _check(body)
+    try:
+        text = to_json(body)
+        if len(text) > DIGITS_MAX and has_long_number(text):
+            from_json(text)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
+        raise _invalid(why) from error
+    if len(text) > BODY_MAX:
+        raise PayloadTooLarge(
+            f"The body takes {len(text):,} bytes as JSON; {BODY_MAX:,} are allowed. Store the data "
+            "elsewhere and send its address.",
+            size=len(text),
+        )
+    if compress and len(text) >= COMPRESS_FROM:
+        compressed = PACKED + zlib.compress(text, 1)
+        return compressed if len(compressed) < len(text) else text
+    return text
+
+
+def load(body: bytes) -> Any:
+    """Decode a body. Raises ValueError for data that coordq did not write."""
+    if body[:2] == PACKED:
+        decompressor = zlib.decompressobj()
+        try:
+            body = decompressor.decompress(body[len(PACKED) :], BODY_MAX)
+        except zlib.error as error:
+            raise ValueError(str(error)) from error
+        if not decompressor.eof:
+            raise ValueError("a compressed body is longer than allowed, or cut off")
+    return from_json(body)
+
+
+def _is_simple(body: Any) -> bool:
+    """Whether it is a dict without nested values or floats, as most are. Needs no other check."""
+    if type(body) is not dict:
+        return False
+    for key, value in body.items():
+        if type(key) is not str or type(value) not in _SCALARS:
+            return False
+    return True
+
+
+def _invalid(why: str) -> InvalidInput:
+    return InvalidInput(f"The body cannot be sent: {why}.", code="invalid-message")
+
+
+def _check(body: Any) -> None:
+    """Raise InvalidInput (invalid-message) for values that JSON would change or cannot encode."""
+    stack, left = [(body, 1)], VALUES_MAX
+    while stack:
+        item, depth = stack.pop()
+        children = _children(item)
+        left -= len(children)
+        if depth > DEPTH_MAX:
+            raise _invalid(f"it is nested more than {DEPTH_MAX} levels deep")
+        if left < 0:
+            raise _invalid(f"it holds more than {VALUES_MAX:,} values")
+        stack += [(child, depth + 1) for child in children if type(child) not in _SCALARS]
+
+
+def _children(item: Any) -> list[Any]:
+    if isinstance(item, dict):
+        for key in item:
+            if not isinstance(key, str):
+                raise _invalid(f"it has the key {key!r}, which is not text")
+        return list(item.values())
+    if isinstance(item, list | tuple):
+        return list(item)
+    if isinstance(item, float) and not math.isfinite(item):
+        raise _invalid(f"it holds {item}: NaN and infinity are not JSON")
+    if item is not None and not isinstance(item, str | int | float):
+        raise _invalid(f"it holds {type(item).__name__}, which is not JSON")
+    return []

@@ -1,0 +1,238 @@
+"""Builds the messages to publish, groups them into calls, and reads the results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+from coordq.base.blocking_waits import current_claims, current_message_claim
+from coordq.base.content_hash import NonceOwner
+from coordq.base.ids import child_id, is_id, new_id
+from coordq.base.number_validation import whole
+from coordq.engine.batch_calls import BatchCalls
+from coordq.engine.call import Call
+from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption
+from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
+from coordq.fleet.bus.channel import check_channel, shard_of_channel
+from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
+from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
+from coordq.work.tasks import arguments
+
+TIMEOUT_S: Final = 30.0
+"""How long a publisher waits for room by default."""
+Item = tuple[str, Any] | tuple[str, Any, dict[str, Any]]
+
+
+class PublishResult(NamedTuple):
+    """A message that was published."""
+
+    id: str
+    receivers: int
+    """How many groups receive it. 0: nobody subscribes to the topic, and it was not kept."""
+    shed: bool = False
+    """The channel was full and the message was dropped, as on_full="shed" asks."""
+
+
+@dataclass(frozen=True, slots=True)
+class OverflowPolicy:
+    """What happens when a channel is full."""
+
+    mode: str = "wait"
+    wait_s: float | None = TIMEOUT_S
+    once: bool = False
+    """Publishes nothing if a message with the same id was published in the last minutes."""
+    owner: str = ""
+    """With `once`: nor if this owner has published it at any time, see `NonceOwner`."""
+
+
+def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
+    """Checks `on_full` and `timeout`. Raises InvalidOption."""
+    if on_full not in MODES:
+        raise InvalidOption(
+            f"on_full={on_full!r}: use one of {', '.join(MODES)}.", option="on_full"
+        )
+    return OverflowPolicy(str(on_full), arguments.timeout("timeout", timeout))
+
+
+def publish_once(policy: OverflowPolicy, once: object, message_id: object) -> OverflowPolicy:
+    """Checks `once`, which needs an id. Raises InvalidOption."""
+    if isinstance(once, NonceOwner):
+        return replace(policy, once=True, owner=once.owner)
+    if once is not True or message_id is None:
+        raise InvalidOption(
+            f"once={once!r}: give True or False, and with True also id=, the same each time.",
+            option="once",
+        )
+    return replace(policy, once=True)
+
+
+# -- build messages --------------------------------------------------------------------------------
+
+
+def new_message(
+    shards: int, channel: object, body: Any, envelope: dict[str, Any]
+) -> OutgoingMessage:
+    """Builds a message.
+
+    Raises InvalidInput (invalid-topic, invalid-name, invalid-message), PayloadTooLarge.
+    """
+    name = _check_channel(channel)
+    fields = dict(envelope)
+    message_id = fields.pop("id", None)
+    if message_id is not None and (not isinstance(message_id, str) or not is_id(message_id)):
+        raise InvalidInput(
+            f"id={message_id!r}: make ids with coordq.new_id().", code="invalid-message"
+        )
+    return _template(fields, name).encode_message(
+        name, body, message_id or new_message_id(name, shards)
+    )
+
+
+def new_messages(
+    shards: int, items: Iterable[Item], envelope: dict[str, Any]
+) -> list[OutgoingMessage]:
+    """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
+    shared = None if "id" in envelope else _template(envelope, "...")
+    shard_by_channel: dict[Any, int] = {}
+    messages = []
+    for item in items:
+        if not isinstance(item, tuple | list) or len(item) not in {2, 3}:
+            raise InvalidInput(
+                f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each.",
+                code="invalid-message",
+            )
+        if len(item) > 2 or shared is None:  # noqa: PLR2004 - it has an envelope of its own
+            channel, body, *own = item
+            fields = envelope | own[0] if own else envelope
+            messages.append(new_message(shards, channel, body, fields))
+            continue
+        channel, body = item[0], item[1]
+        shard = shard_by_channel.get(channel) if isinstance(channel, str) else None
+        if shard is None:
+            shard = shard_by_channel[channel] = shard_of_channel(_check_channel(channel), shards)
+        messages.append(shared.encode_message(channel, body, new_id(shard)))
+    return messages
+
+
+def _check_channel(channel: object) -> str:
+    """Returns the channel if anybody may publish to it.
+
+    Raises InvalidInput (invalid-topic, invalid-name).
+    """
+    name = check_channel(channel)
+    if name[0] == "~":
+        raise InvalidInput(
+            "Messages of a session are its turns: use client.sessions.", code="invalid-topic"
+        )
+    return name
+
+
+def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
+    """Encodes an envelope. In a listener it counts one more hop, with whichever client."""
+    if current_claims.get() and "hops" not in fields and (claim := current_message_claim()):
+        fields = dict(fields)
+        max_hops = whole("max_hops", fields.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
+        fields |= next_hop(claim.message, to, max_hops)
+    try:
+        return new_template(**fields)
+    except TypeError as error:
+        if "unexpected keyword" not in str(error):
+            raise
+        option = str(error).rpartition("'")[0].rpartition("'")[2]
+        raise InvalidInput(
+            f"A message has no {option!r}; it has: priority, sender, kind, correlation_id, "
+            "causation_id, trace, schema, expires, compress.",
+            code="invalid-message",
+        ) from error
+
+
+def new_message_id(channel: str, shards: int) -> str:
+    """Returns a new id for a message to a channel."""
+    return new_id(shard_of_channel(channel, shards))
+
+
+def derive_id(channel: object, origin: object, key: object, shards: int) -> str:
+    """Returns the id for these arguments. Raises InvalidInput (invalid-topic), InvalidOption."""
+    name = _check_channel(channel)
+    for option, text in (("origin", origin), ("key", key)):
+        if not isinstance(text, str) or not text:
+            raise InvalidOption(f"{option}={text!r:.60} is not text.", option=option)
+    return child_id(str(origin), f"{name}\0{key}", shard_of_channel(name, shards))
+
+
+# -- publish them ----------------------------------------------------------------------------------
+
+
+class PublishCalls(BatchCalls[tuple[OutgoingMessage, str], PublishReply]):
+    """The calls for messages with the mode of their overflow policy: those of a shard share one."""
+
+    def __init__(self, shards: int) -> None:
+        self._shards = shards
+
+    def lane(self, item: tuple[OutgoingMessage, str]) -> tuple[int, str]:
+        """Returns shard and mode."""
+        return shard_of_channel(item[0].channel, self._shards), item[1]
+
+    def size(self, item: tuple[OutgoingMessage, str]) -> int:
+        """Returns the size of the body."""
+        return len(item[0].body)
+
+    def one(self, item: tuple[OutgoingMessage, str]) -> Call[PublishReply]:
+        """Publishes one message."""
+        call = self.many([item])
+        return Call(call.script, call.shard, call.args, lambda reply: call.read(reply)[0])
+
+    def many(self, items: Sequence[tuple[OutgoingMessage, str]]) -> Call[list[PublishReply]]:
+        """Publishes messages in order."""
+        shard, mode = self.lane(items[0])
+        return publish(shard, [message for message, _ in items], mode=mode, nonce=uuid4().hex)
+
+
+def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int, list[int]]]:
+    """Returns which messages share a call, as shard and positions. Each shard keeps the order."""
+    done: list[tuple[int, list[int]]] = []
+    open_: dict[int, tuple[list[int], int]] = {}
+    for at, message in enumerate(messages):
+        shard = shard_of_channel(message.channel, shards) if shards > 1 else 0
+        places, size = open_.get(shard, ([], 0))
+        if not places or len(places) == BATCH_MAX or size > BATCH_BYTES:
+            places, size = [], 0
+            done.append((shard, places))
+        places.append(at)
+        open_[shard] = places, size + len(message.body)
+    return done
+
+
+def results(
+    messages: Sequence[OutgoingMessage], replies: Sequence[PublishReply], policy: OverflowPolicy
+) -> list[PublishResult]:
+    """Returns what callers get for replies. Raises AgentNotFound, ChannelFull."""
+    if not any(reply.full or reply.unknown for reply in replies):
+        return [PublishResult(reply.id, reply.receivers) for reply in replies]
+    for message, reply in zip(messages, replies, strict=True):
+        if reply.unknown:
+            agent = message.channel[1:]
+            raise AgentNotFound(
+                f"There is no agent {agent!r} that messages could be sent to: register it, or "
+                "subscribe to its mailbox.",
+                agent=agent,
+                ids=[each.id for each in replies if each.unknown],
+            )
+    full = [message for message, reply in zip(messages, replies, strict=True) if reply.full]
+    if full and policy.mode != "shed":
+        raise channel_full(full, len(messages))
+    return [PublishResult(reply.id, reply.receivers, reply.full) for reply in replies]
+
+
+def channel_full(full: Sequence[OutgoingMessage], amount: int) -> ChannelFull:
+    """Makes the error for those of `amount` messages that found no room."""
+    channel = full[0].channel
+    others = f" {amount - len(full)} of {amount} were published." if amount > 1 else ""
+    return ChannelFull(
+        f"Channel {channel!r} is full: its groups have not acknowledged enough.{others} Try again "
+        "later, see which group is behind with `coordq bus list`, or raise its capacity.",
+        channel=channel,
+        ids=[message.id for message in full],
+    )

@@ -1,0 +1,130 @@
+"""Questions and answers over the bus, shared by both clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from coordq.base.content_hash import digest
+from coordq.errors import (
+    AnswerRestarted,
+    AskFailed,
+    CoordqError,
+    InvalidOption,
+    NotFound,
+    WaitTimeout,
+    from_code,
+)
+from coordq.fleet.bus.calls.publish import Reply
+from coordq.fleet.bus.channel import check_channel, mailbox
+from coordq.work.tasks.options import to_seconds
+
+TOPIC: Final = "topic:"
+PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")
+"""Codes of errors that an asker raises as they are, so that no handler on the way is retried."""
+
+
+def channel_of(to: str) -> str:
+    """Returns where a question goes: `topic:<topic>`, a topic with a dot, or an agent's mailbox."""
+    if isinstance(to, str) and to.startswith(TOPIC):
+        return check_channel(to.removeprefix(TOPIC))
+    if isinstance(to, str) and (to[:1] == "@" or "." in to):
+        return check_channel(to)
+    return mailbox(to)
+
+
+def limit(timeout: object) -> float:
+    """Returns the timeout of a question in seconds. Raises InvalidOption (invalid-time)."""
+    if timeout is None:
+        raise InvalidOption(
+            "A question needs a timeout, in seconds.", code="invalid-time", option="timeout"
+        )
+    return to_seconds("timeout", timeout)
+
+
+def envelope(reply_to: str, limit_s: float, options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the envelope of a question. It expires when nobody waits for the answer any more."""
+    usual = {"kind": "ask", "expires": max(0.001, limit_s), "timeout": limit_s}
+    return {**usual, **options, "reply_to": reply_to}
+
+
+def check_received(to: str, receivers: int) -> None:
+    """Raises NotFound (group-not-found) when nobody received the question."""
+    if receivers == 0:
+        channel = channel_of(to)
+        hint = "" if "." in channel or channel[0] == "@" else f" An agent is '@{channel}'."
+        raise NotFound(
+            f"No group subscribes to {channel!r}, so there is nobody to answer.{hint}",
+            code="group-not-found",
+        )
+
+
+class ReplyCollector:
+    """Selects the replies to one question. The first group that answers counts.
+
+    Another attempt of that group continues the answer if it begins with the same parts.
+    parts: whether the caller sees them; if not, the first attempt that ends counts.
+    """
+
+    def __init__(self, ask: str, to: str, limit_s: float, *, parts: bool) -> None:
+        self._ask, self._to, self._limit_s, self._parts = ask, to, limit_s, parts
+        self._group: str | None = None
+        self._yielded: list[str] = []
+        """A hash of each part that the caller has seen."""
+        self._attempts: dict[str, list[Any]] = {}
+        self._different: set[str] = set()
+        self.ended = False
+
+    def counts(self, reply: Reply) -> bool:
+        """Whether a reply is for this question, and from the group that answered first."""
+        return reply.request_id == self._ask and self._group in {None, reply.group}
+
+    def take(self, reply: Reply | None) -> Iterator[Reply]:
+        """Yields the reply if it continues the answer.
+
+        Raises AskFailed, CoordqError (hop-limit-exceeded).
+        """
+        if reply is None or self.ended or not self.counts(reply):
+            return
+        self._group = reply.group
+        if reply.kind == "error":
+            raise self._failed(reply)
+        self.ended = reply.kind == "last"
+        if self._continues(reply) if self._parts and reply.delivery else self.ended:
+            yield reply
+        elif self.ended:
+            text = (
+                f"{reply.sender} was interrupted, and then gave another answer to {self._ask}. "
+                "Discard the parts so far; `parts` of this error has the whole new answer."
+            )
+            error = {"code": AnswerRestarted.code, "message": text}
+            parts = self._attempts[reply.delivery]
+            raise AnswerRestarted(text, parts=parts, error=error, by=reply.sender)
+
+    def _continues(self, reply: Reply) -> bool:
+        """Whether the caller has seen exactly what this attempt has sent before."""
+        bodies = self._attempts.setdefault(reply.delivery, [])
+        at, content = len(bodies), digest(reply.body)
+        bodies.append(reply.body)
+        if at < len(self._yielded):
+            if content != self._yielded[at]:
+                self._different.add(reply.delivery)
+            return False
+        if reply.delivery in self._different:
+            return False
+        self._yielded.append(content)
+        return True
+
+    def _failed(self, reply: Reply) -> CoordqError:
+        error = reply.body if isinstance(reply.body, dict) else {}
+        text = str(error.get("message") or reply.body)
+        code = str(error.get("code"))
+        if code not in PROPAGATED_ERRORS:
+            code, text = AskFailed.code, f"{reply.sender} answered with an error: {text}"
+        return from_code(code, text, error=reply.body, by=reply.sender)
+
+    def too_late(self) -> WaitTimeout:
+        """Makes the error for an answer that did not come in time."""
+        return WaitTimeout(
+            f"{self._to!r} did not answer {self._ask} within {self._limit_s:g} s.", id=self._ask
+        )

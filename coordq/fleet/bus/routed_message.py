@@ -1,0 +1,98 @@
+"""The request and the result of `bus.route`, which sends a message by its meaning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from coordq.base.json_fields import JSONFields
+from coordq.errors import InvalidInput
+from coordq.fleet.bus import publishing, request_reply
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.publishing import OverflowPolicy
+    from coordq.fleet.routing.model import RouteDecision
+
+
+@dataclass(frozen=True, slots=True)
+class RoutedMessage(JSONFields):
+    """One message that was sent."""
+
+    to: str
+    """An agent, or the topic of a declared route or fallback."""
+    id: str
+    receivers: int
+    """How many groups receive it; for a mailbox one."""
+    shed: bool
+    """The channel was full and the message was dropped, as on_full="shed" asks."""
+    score: float | None
+    """Similarity, -1 to 1; None for the fallback."""
+    reasons: tuple[str, ...]
+    """Why it was chosen, in sentences."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoutedSendResult(JSONFields):
+    """To whom a message was sent, and why."""
+
+    sent: tuple[RoutedMessage, ...]
+    """The most similar first; or the fallback alone."""
+    fallback: bool
+    """Whether it went to the fallback."""
+    skipped: Mapping[str, str]
+    """Agents that were similar enough but could not receive it, with the reason."""
+    decision: RouteDecision
+    """The similarities, and the texts that were compared."""
+
+    def explain(self) -> list[str]:
+        """Explains in sentences who received the message, who did not, and why."""
+        text = [f"{one.to}: {reason}" for one in self.sent for reason in one.reasons]
+        return text + [f"{name} was skipped: {why}" for name, why in self.skipped.items()]
+
+
+@dataclass(frozen=True, slots=True)
+class RoutedSendRequest:
+    """The checked arguments of `client.bus.route`."""
+
+    text: str
+    body: Any
+    top: int
+    threshold: float | None
+    fallback: str
+    """A topic or an agent; "": that of the router."""
+    policy: OverflowPolicy
+    envelope: dict[str, Any]
+
+    @property
+    def sender(self) -> str:
+        """The agent that sends; "" for somebody who is no agent."""
+        return str(self.envelope.get("sender") or "")
+
+
+def check_request(
+    text: str,
+    body: Any,
+    envelope: dict[str, Any],
+    policy: OverflowPolicy,
+    *,
+    top: int,
+    threshold: float | None,
+    fallback: str | None,
+) -> RoutedSendRequest:
+    """Checks all arguments before anything is sent. Raises InvalidInput and its subclasses."""
+    from coordq.fleet.routing.model import check_text, check_threshold
+    from coordq.fleet.routing.router import check_top
+
+    check_text(text)
+    check_top(top)
+    if threshold is not None:
+        check_threshold(threshold)
+    if fallback is not None:
+        request_reply.channel_of(fallback)
+    if envelope.get("id") is not None:
+        raise InvalidInput(
+            "Each receiver gets a message with its own id: leave out id=.", code="invalid-message"
+        )
+    publishing.new_message(1, "*", body, envelope)
+    return RoutedSendRequest(text, body, top, threshold, fallback or "", policy, envelope)

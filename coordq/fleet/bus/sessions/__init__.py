@@ -1,0 +1,1 @@
+"""Conversations of several agents: `client.sessions`."""

@@ -1,0 +1,476 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.sessions`: conversations between agents, turn by turn."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from random import randrange
+from typing import Any, Final, TypeVar
+
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import new_id, shard_of
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import BLOCK_S, Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import model as bodies
+from coordq.fleet.bus import publishing
+from coordq.fleet.bus._sync.cycle_detector import CycleDetector
+from coordq.fleet.bus._sync.operations import add_group, publish_messages
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
+from coordq.fleet.bus.calls.question_cycle import turn_resource
+from coordq.fleet.bus.channel import mailbox
+from coordq.fleet.bus.model import encode_message
+from coordq.fleet.bus.request_reply import ReplyCollector
+from coordq.fleet.bus.sessions import arguments
+from coordq.fleet.bus.sessions import calls as session_calls
+from coordq.fleet.bus.sessions.arguments import (
+    Participants,
+    SessionSpeaker,
+    parse_participants,
+    speaker_name,
+)
+from coordq.fleet.bus.sessions.calls import SentTurn
+from coordq.fleet.bus.sessions.model import SessionView, Turn
+from coordq.work.handlers.hop_limit import next_hop
+
+OnPart = Callable[[Any], None]
+OFFERS: Final = ("offer", "counter")
+NEGOTIATION: Final = (*OFFERS, "accept", "decline")
+T = TypeVar("T")
+CLEANUP_PAGE: Final = 25
+
+
+class Session(APIBase):
+    """A conversation, as one participant uses it, or somebody who only reads it."""
+
+    def __init__(self, engine: Engine, speaker: SessionSpeaker) -> None:
+        super().__init__(engine)
+        self._speaker = speaker
+
+    @property
+    def id(self) -> str:
+        """The session's id: 22 characters."""
+        return self._speaker.session_id
+
+    @property
+    def agent(self) -> str:
+        """The agent that speaks through this object; "" for somebody who only reads."""
+        return self._speaker.name
+
+    # -- speak ---------------------------------------------------------------------------------
+
+    def say(
+        self,
+        body: Any,
+        /,
+        *,
+        to: Sequence[str] = (),
+        kind: str = "say",
+        expected_turn: int | None = None,
+        **envelope: Any,
+    ) -> SentTurn:
+        """Sends the next turn to all other participants, or to those in `to`.
+
+        expected_turn: the number that the last turn must have; else nothing is sent (Conflict).
+        envelope: fields of a message, such as correlation_id, causation_id and schema.
+
+        A handler that runs again adds no turns as long as it says the same again. Raises
+        NotFound (session-not-found), Refused (session-closed, not-participant, not-your-turn,
+        session-full), Conflict, InvalidInput (invalid-message), PayloadTooLarge.
+        """
+        return self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
+
+    def _say(
+        self,
+        body: Any,
+        *,
+        kind: str = "say",
+        to: Sequence[str] = (),
+        expected_turn: int | None = None,
+        nonce: str = "",
+        reply: bool = False,
+        **envelope: Any,
+    ) -> SentTurn:
+        """Sends the next turn."""
+        speaker_name(self._speaker)
+        if kind in session_calls.SYSTEM:
+            raise InvalidInput(
+                f"kind={kind!r} is reserved for the session's own notices.", code="invalid-message"
+            )
+        header: dict[str, Any] = {"sender": self.agent, "kind": kind, **envelope}
+        if self._speaker.acting and self._speaker.acting != self.agent:
+            header["causation_id"] = f"stand-in:{self._speaker.acting}"
+        shard = shard_of(self.id)
+        message_id = new_id(shard)
+        if reply:
+            header["reply_to"] = reply_address(shard, message_id)
+        to = [check_name("agent", name) for name in to]
+        made = encode_message(f"~{self.id}", body, id=message_id, **header)
+        expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
+        return self._engine.run(
+            session_calls.append_turn(
+                self.id,
+                self.agent,
+                made,
+                nonce=nonce or self._speaker.nonce(kind, to, body),
+                to=to,
+                expected_turn=expected,
+            )
+        )
+
+    def ask(
+        self, to: str, body: Any, /, *, timeout: float = 30.0, on_part: OnPart | None = None
+    ) -> Any:
+        """Asks a participant, and returns the answer, waiting up to `timeout` seconds.
+
+        on_part: is called with each part of an answer that is sent in parts.
+
+        Raises WaitTimeout, AskFailed, AskFailed (question-cycle) in a listener for which `to` waits
+        itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
+        """
+        limit_s = arguments.positive_seconds("timeout", timeout)
+        detector = CycleDetector(self._engine, "ask")
+        hop = next_hop(self._speaker.handles, to) if self._speaker.handles else {}
+        sent = self._say(body, kind="ask", to=[to], reply=True, **hop)
+        collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
+        shard = shard_of(self.id)
+        key = bu_keys.replies(keys.root(self._namespace, shard), sent.id)
+        deadline, after, read = monotonic() + limit_s, "0", sent.turn
+        with waiting():
+            while True:
+                for turn in self.transcript(after=read):
+                    read = turn.number
+                    is_reply = turn.kind == "reply" and turn.speaker == to
+                    if is_reply and turn.message.correlation_id == sent.id:
+                        # parts of it may not have been read yet
+                        entries = self._engine.execute(shard, "XREAD", "STREAMS", key, after)
+                        _take_parts(collector, entries, on_part)
+                        return turn.body
+                block = detector.block_s(min(BLOCK_S, deadline - monotonic()))
+                if block <= 0:
+                    raise WaitTimeout(
+                        f"{to!r} did not answer turn {sent.turn} of session {self.id} "
+                        f"within {limit_s:g} s.",
+                        id=sent.id,
+                    )
+                words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
+                entries = self._engine.execute(shard, *words, timeout_s=block)
+                if (last := _take_parts(collector, entries, on_part)) is not None:
+                    return last.body
+                if entries:
+                    after = entries[0][1][-1][0].decode()
+                else:
+                    detector.check((turn_resource(self.id, to), mailbox(to)))
+
+    def reply(self, turn: Turn, body: Any, /) -> SentTurn:
+        """Answers a question of this session.
+
+        Raises InvalidInput (invalid-message) if another agent was asked.
+        """
+        return self._engine.run(arguments.answer(self._speaker, turn, body))
+
+    # -- negotiate -----------------------------------------------------------------------------
+
+    def offer(self, terms: Any, /, *, to: Sequence[str] = ()) -> SentTurn:
+        """Makes an offer: any JSON. Others counter, accept or decline it by its turn."""
+        return self.say(terms, to=to, kind="offer")
+
+    def counter_offer(self, offer: int, terms: Any, /) -> SentTurn:
+        """Answers an offer with another one. Raises Conflict if a later one exists."""
+        return self._decide_offer("counter", offer, terms)
+
+    def _decide_offer(self, kind: str, offer: int, body: Any) -> SentTurn:
+        """Counters, accepts or declines an offer if it is still the last one.
+
+        Raises Conflict, InvalidOption.
+        """
+        whole("offer", offer, 1)
+        nonce = self._speaker.nonce(kind, (), (offer, body))
+        if self._speaker.key:
+            # No session has so many turns: this only finds the decision of an earlier run.
+            with suppress(Conflict):
+                return self._say(body, kind=kind, expected_turn=2**31, nonce=nonce)
+        while True:
+            view, turns = self._engine.run(
+                session_calls.get_session(self.id, after=offer - 1, limit=session_calls.PAGE)
+            )
+            last = turns[-1].number if turns else view.last_turn
+            _check_offer(self._speaker, offer, turns)
+            if last < view.last_turn:
+                raise Conflict(
+                    f"More than {session_calls.PAGE} turns came after offer {offer}: make a new "
+                    "one.",
+                    id=self.id,
+                )
+            try:
+                sent = self._say(
+                    body,
+                    kind=kind,
+                    expected_turn=view.last_turn,
+                    nonce=nonce,
+                    correlation_id=turns[0].message.id,
+                )
+            except Conflict:
+                continue  # another turn came first: check again
+            return sent
+
+    def accept(self, offer: int, /, note: Any = None) -> SentTurn:
+        """Accepts an offer. Only one of several decisions counts; the others get Conflict."""
+        return self._decide_offer("accept", offer, note)
+
+    def decline(self, offer: int, /, reason: Any = None) -> SentTurn:
+        """Declines an offer. Raises Conflict if a later one exists."""
+        return self._decide_offer("decline", offer, reason)
+
+    # -- take part -----------------------------------------------------------------------------
+
+    def join(self, *, role: str = "", history: bool = False) -> int:
+        """Takes part from now on. Returns the number of the last turn.
+
+        history: receives all earlier turns, too.
+
+        Raises NotFound (session-not-found), Refused (session-closed, session-full), InvalidInput
+        (invalid-name), and InvalidOption when this object has no agent.
+        """
+        speaker_name(self._speaker)
+        if role:
+            check_name("role", role)
+        self.get()  # raises session-not-found before a mailbox is created
+        add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
+        call = session_calls.update_participants(
+            self.id, "j", self.agent, role=role, history=history
+        )
+        return _open_or_join(self._engine, call)
+
+    def invite(self, name: str, /, *, role: str = "") -> int:
+        """Invites an agent with a message of kind `invite`. Returns the number of the last turn.
+
+        Raises AgentNotFound, NotFound (session-not-found), Refused (session-closed, session-full).
+        """
+        check_name("agent", name)
+        if role:
+            check_name("role", role)
+        turn = self._engine.run(session_calls.update_participants(self.id, "i", name, role=role))
+        view = self.get()
+        body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
+        letter = publishing.new_message(
+            self._shards, mailbox(name), body, {"kind": "invite", "sender": self.agent}
+        )
+        publish_messages(self._engine, [letter], publishing.OverflowPolicy("refuse"))
+        return turn
+
+    def leave(self) -> int:
+        """Leaves the session. Returns the number of the last turn.
+
+        The session closes with its last participant. Raises NotFound (session-not-found), Refused
+        (not-participant), InvalidOption.
+        """
+        return self._engine.run(
+            session_calls.update_participants(self.id, "l", speaker_name(self._speaker))
+        )
+
+    def close(self, reason: str = "closed") -> None:
+        """Closes the session for all. Its turns are still delivered, and kept for a while."""
+        self._engine.run(session_calls.close(self.id, reason))
+
+    # -- read ----------------------------------------------------------------------------------
+
+    def get(self) -> SessionView:
+        """Returns the session as it is now. Raises NotFound (session-not-found)."""
+        view, _ = self._engine.run(session_calls.get_session(self.id))
+        return view
+
+    def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
+        """Returns the turns after number `after`, in order. Raises NotFound (session-not-found)."""
+        found: list[Turn] = []
+        while limit is None or len(found) < limit:
+            want = (
+                session_calls.PAGE if limit is None else min(session_calls.PAGE, limit - len(found))
+            )
+            view, page = self._engine.run(
+                session_calls.get_session(self.id, after=after, limit=want)
+            )
+            found += page
+            if len(page) < want or page[-1].number >= view.last_turn:
+                break
+            after = page[-1].number
+        return found
+
+    def follow(self, *, after: int = 0) -> Iterator[Turn]:
+        """Yields the turns after number `after`, and waits for new ones until it is closed.
+
+        Raises NotFound (session-not-found).
+        """
+        whole("after", after)
+        return self._follow(after)
+
+    def _follow(self, after: int) -> Iterator[Turn]:
+        more = True
+        while more:
+            turns, more = self._next_turns(after)
+            for turn in turns:
+                after = turn.number
+                yield turn
+
+    def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
+        """Waits for the turns after a number. Returns them, and whether more may come."""
+        shard = shard_of(self.id)
+        key = bu_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        while True:
+            view, turns = self._engine.run(
+                session_calls.get_session(self.id, after=after, limit=session_calls.PAGE)
+            )
+            ended = view.state != "open"
+            if turns or ended:
+                return turns, bool(turns) and (not ended or turns[-1].number < view.last_turn)
+            words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{view.last_turn}-0")
+            with waiting():
+                self._engine.execute(shard, *words, timeout_s=BLOCK_S)
+
+    def __repr__(self) -> str:
+        return f"Session({self.id!r}, agent={self.agent!r})"
+
+
+class SessionsAPI(APIBase):
+    """The sessions of a namespace."""
+
+    def open(
+        self,
+        about: Any = None,
+        /,
+        *,
+        participants: Participants = (),
+        agent: str = "",
+        order: str = "free",
+        max_turns: int = session_calls.TURNS,
+        max_bytes: int = session_calls.BYTES,
+        max_participants: int = session_calls.PEOPLE,
+        idle_timeout: float | timedelta = session_calls.IDLE_S,
+        retention: float | timedelta = session_calls.KEPT_S,
+        deadline: float | timedelta = 0,
+        id: str | None = None,  # noqa: A002 - that is what it is
+    ) -> Session:
+        """Opens a session about a subject: any JSON.
+
+        participants: agents that take part from the start, as names, (name, role) or a mapping.
+            Each must have a mailbox.
+        agent: who opens it, takes part, and speaks through the returned object.
+        order: "free", or "round-robin": participants speak in turn, in the order of joining.
+        max_turns, max_bytes, max_participants: limits of the session.
+        idle_timeout: it closes after this many seconds without a turn.
+        deadline: it closes after this many seconds in any case. 0: never.
+        retention: seconds for which it is kept after it has closed.
+        id: from coordq.new_id(). Opening the same id again has no effect.
+
+        Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name), InvalidOption,
+        InvalidInput (invalid-message).
+        """
+        rules = arguments.rules(
+            order=order,
+            turns=max_turns,
+            max_bytes=max_bytes,
+            max_people=max_participants,
+            idle=idle_timeout,
+            keep=retention,
+            deadline=deadline,
+        )
+        session_id = new_id(randrange(self._shards)) if id is None else arguments.check_session(id)
+        speaker = SessionSpeaker(session_id, check_name("agent", agent) if agent else "")
+        listed = parse_participants(participants)
+        if speaker.name and speaker.name not in dict(listed):
+            listed.insert(0, (speaker.name, ""))
+        text = bodies.dump(about)
+        if speaker.name:
+            add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
+        _open_or_join(
+            self._engine,
+            session_calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
+        )
+        return Session(self._engine, speaker)
+
+    def get(self, session_id: str, /, *, agent: str = "") -> Session:
+        """Returns a session, to speak in it as `agent` or only to read. Does not ask Redis."""
+        name = check_name("agent", agent) if agent else ""
+        return Session(self._engine, SessionSpeaker(arguments.check_session(session_id), name))
+
+    def for_handler(self, speaker: SessionSpeaker, /) -> Session:
+        """Returns the session in which a handler speaks. For workers."""
+        return Session(self._engine, speaker)
+
+    def list(self, *, agent: str = "", limit: int = 100) -> builtins.list[SessionView]:
+        """Returns sessions, the most recently active first.
+
+        agent: only open sessions in which this agent takes part.
+        """
+        whole("limit", limit)
+        if agent:
+            check_name("agent", agent)
+        found: list[SessionView] = []
+        for shard in range(self._shards):
+            offset = 0
+            while offset < limit:
+                want = min(session_calls.PAGE, limit - offset)
+                page = self._engine.run(
+                    session_calls.list_sessions(shard, agent, offset=offset, limit=want)
+                )
+                found += [view for view in page if not agent or view.state == "open"]
+                offset += len(page)
+                if len(page) < session_calls.PAGE:
+                    break
+        found.sort(key=lambda view: (-view.updated_ms, view.id))
+        return found[:limit]
+
+
+def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None) -> Reply | None:
+    """Passes on the parts of an answer. Returns the last one if it has come."""
+    for _, fields in entries[0][1] if entries else []:
+        for part in collector.take(read_reply(fields)):
+            if part.kind == "last":
+                return part
+            if on_part is not None:
+                on_part(part.body)
+    return None
+
+
+def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> None:
+    if not turns or turns[0].number != offer or turns[0].kind not in OFFERS:
+        raise InvalidOption(
+            f"Turn {offer} of session {speaker.session_id} is not an offer.", option="offer"
+        )
+    if turns[0].speaker == speaker.name:
+        raise InvalidOption("An agent cannot decide about its own offer.", option="offer")
+    for later in turns[1:]:
+        if later.kind in NEGOTIATION:
+            raise Conflict(
+                f"Offer {offer} is no longer open: turn {later.number} is {later.speaker!r}'s "
+                f"{later.kind}.",
+                id=speaker.session_id,
+                turn=later.number,
+            )
+
+
+def _open_or_join(engine: Engine, call: Call[T]) -> T:
+    """Opens or joins a session. If an agent has too many, closes those whose time is over."""
+    more = True
+    while True:
+        try:
+            result = engine.run(call)
+        except Refused as error:
+            if not is_error(error, "session-full"):
+                raise
+            if not more or "name" not in error.facts:
+                raise
+        else:
+            return result
+        page = engine.run(session_calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
+        more = page.more or page.closed > 0

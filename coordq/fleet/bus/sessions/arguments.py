@@ -1,0 +1,120 @@
+"""Who speaks in a session, and the checks of its rules and participants."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+from uuid import uuid4
+
+from coordq.base.content_hash import digest
+from coordq.base.ids import is_id
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.engine.call import Call
+from coordq.errors import InvalidInput, InvalidOption, NotFound
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.sessions import calls as session_calls
+from coordq.fleet.bus.sessions.calls import SentTurn, SessionRules
+from coordq.fleet.bus.sessions.model import Turn
+from coordq.work.tasks.options import to_seconds
+
+Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
+"""Names, or names with roles."""
+
+
+@dataclass(slots=True)
+class SessionSpeaker:
+    """Who speaks in a session.
+
+    A handler that says the same again uses the same nonces, so it repeats no turn.
+    """
+
+    session_id: str
+    name: str
+    key: str = ""
+    """The same for all runs of a handler. "": nothing is repeated."""
+    acting: str = ""
+    """The stand-in that speaks for this agent, if one does."""
+    handles: Message | None = None
+    """The turn for which a listener runs."""
+    _said: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """By recipients: how many turns this run has sent, and the hash of them all."""
+
+    def nonce(self, kind: str, to: Sequence[str], body: Any) -> str:
+        """Returns the nonce for the next turn: its position, and its content."""
+        if not self.key:
+            return uuid4().hex
+        recipients = " ".join(sorted(to))
+        amount, before = self._said.get(recipients, (0, recipients))
+        content = digest(before, kind, body)
+        self._said[recipients] = amount + 1, content
+        return f"{self.key}:{amount + 1} {content}"
+
+
+def check_session(session_id: object) -> str:
+    """Returns `session_id` if it has the form of an id. Raises NotFound (session-not-found)."""
+    if not isinstance(session_id, str) or not is_id(session_id):
+        raise NotFound(
+            f"{session_id!r:.60} is not a session: ids have 22 characters, as "
+            "`coordq bus session list` shows.",
+            code="session-not-found",
+            id=session_id,
+        )
+    return session_id
+
+
+def rules(**given: Any) -> SessionRules:
+    """Builds the rules of a session. Raises InvalidOption."""
+    order = given["order"]
+    if order not in session_calls.ORDERS:
+        raise InvalidOption(
+            f"order={order!r}: use one of {', '.join(session_calls.ORDERS)}.", option="order"
+        )
+    spans = {name: to_seconds(name, given[name]) for name in ("idle", "keep", "deadline")}
+    return SessionRules(
+        order=order,
+        max_turns=whole("turns", given["turns"], 1, session_calls.TURNS_MAX),
+        max_bytes=whole("max_bytes", given["max_bytes"], 1, session_calls.BYTES_MAX),
+        max_participants=whole("max_people", given["max_people"], 1, session_calls.PEOPLE_MAX),
+        idle_s=spans["idle"] or session_calls.IDLE_S,
+        kept_s=spans["keep"],
+        deadline_s=spans["deadline"],
+    )
+
+
+def parse_participants(given: Participants) -> list[tuple[str, str]]:
+    """Returns names and roles, each once. Raises InvalidInput (invalid-name), InvalidOption."""
+    if isinstance(given, str):
+        raise InvalidOption(f"participants={given!r}: give a list of names.", option="participants")
+    pairs = given.items() if isinstance(given, Mapping) else given
+    people: dict[str, str] = {}
+    for one in pairs:
+        name, role = (one, "") if isinstance(one, str) else one
+        people[check_name("agent", name)] = check_name("role", role) if role else ""
+    return list(people.items())
+
+
+def speaker_name(speaker: SessionSpeaker) -> str:
+    """Returns who speaks, joins or leaves. Raises InvalidOption without an agent."""
+    if not speaker.name:
+        raise InvalidOption("No sender is set. Get the session with agent=<name>.", option="agent")
+    return speaker.name
+
+
+def answer(speaker: SessionSpeaker, question: Turn, body: Any) -> Call[SentTurn]:
+    """Answers a question. Raises InvalidInput (invalid-message) if it was put to somebody else."""
+    name = speaker_name(speaker)
+    if question.message.reply_to and question.to and name not in question.to:
+        raise InvalidInput(
+            f"Turn {question.number} asks {', '.join(question.to)}, so {name!r} cannot answer it. "
+            "Use `say` to add something.",
+            code="invalid-message",
+        )
+    return session_calls.answer(question.message, body, name)
+
+
+def positive_seconds(option: str, value: float | timedelta) -> float:
+    """Returns a time in seconds. Raises InvalidOption (invalid-time)."""
+    return to_seconds(option, value, zero=False)

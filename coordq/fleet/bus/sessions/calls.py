@@ -1,0 +1,286 @@
+"""Sessions: conversations of several agents, as a sequence of turns.
+
+A session is a channel of its own, `~<id>`. Participants receive its turns in their mailboxes, one
+at a time and in order: the next turn comes after the last was acknowledged. All turns are kept, so
+a consumer that crashed can continue, and participants that join later can read everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.content_hash import digest
+from coordq.base.ids import shard_of
+from coordq.engine.call import Argument, Call
+from coordq.errors import (
+    from_code,
+)
+from coordq.fleet.bus.calls.publish import reply
+from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
+from coordq.fleet.bus.sessions.model import SessionView, Turn, read_turn, read_view
+
+ORDERS: Final = ("free", "round-robin")
+TURNS: Final = 1_000
+TURNS_MAX: Final = 100_000
+BYTES: Final = 8 * 1024 * 1024
+BYTES_MAX: Final = 2**30
+PEOPLE: Final = 64
+PEOPLE_MAX: Final = 1_000
+IDLE_S: Final = 86_400.0
+KEPT_S: Final = 86_400.0
+PAGE: Final = 500
+SYSTEM: Final = ("joined", "left", "closed")
+"""Kinds of turns that coordq adds itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class SentTurn:
+    """A turn that was added."""
+
+    turn: int
+    id: str
+    """The id of the message."""
+
+
+@dataclass(frozen=True, slots=True)
+class SessionRules:
+    """Options of a session. Times are in seconds."""
+
+    order: str = "free"
+    max_turns: int = TURNS
+    max_bytes: int = BYTES
+    max_participants: int = PEOPLE
+    idle_s: float = IDLE_S
+    """The session is closed after this time without a turn."""
+    kept_s: float = KEPT_S
+    """A closed session is deleted after this time."""
+    deadline_s: float = 0
+    """The session is closed after this time in any case; 0 means no limit."""
+
+
+def open_session(
+    session_id: str,
+    by: str,
+    about: bytes,
+    rules: SessionRules,
+    participants: Sequence[tuple[str, str]],
+) -> Call[None]:
+    """Open a session. The call may be repeated.
+
+    participants: names and roles of the participants. The reply raises AgentNotFound, Refused
+    (session-full).
+    """
+    args: list[Argument] = [
+        session_id,
+        by,
+        about,
+        rules.order,
+        rules.max_turns,
+        rules.max_bytes,
+        rules.max_participants,
+        round(rules.idle_s * 1000),
+        round(rules.kept_s * 1000),
+        round(rules.deadline_s * 1000),
+    ]
+    for name, role in participants:
+        args += (name, role)
+
+    def read(reply: Any) -> None:
+        _check_reply(session_id, *(word.decode() for word in reply))
+
+    return Call("sessions/open", shard_of(session_id), tuple(args), read)
+
+
+def update_participants(
+    session_id: str, action: str, name: str, *, role: str = "", history: bool = False
+) -> Call[int]:
+    """Let an agent join (j) or leave (l), or invite it (i). Returns the number of the last turn.
+
+    history: whether a new participant receives all earlier turns. The reply raises NotFound
+    (session-not-found), Refused (session-closed), AgentNotFound, Refused (session-full,
+    not-participant).
+    """
+
+    def read(reply: Any) -> int:
+        outcome, detail = (word.decode() for word in reply)
+        if outcome in {"nobody", "busy", "stranger"}:
+            detail = name
+        _check_reply(session_id, outcome, detail)
+        return int(detail)
+
+    args = (session_id, action, name, role, int(history))
+    return Call("sessions/update_participants", shard_of(session_id), args, read)
+
+
+def append_turn(
+    session_id: str,
+    speaker: str,
+    message: OutgoingMessage,
+    *,
+    nonce: str,
+    to: Sequence[str] = (),
+    expected_turn: int = -1,
+    answers: tuple[str, str, str] = ("", "", ""),
+) -> Call[SentTurn]:
+    """Add a turn. The call may be repeated, even much later.
+
+    to: who receives it; by default all other participants. expected_turn: the number that the last
+    turn must have. answers: for a reply, the requester, the id of the request and
+    `Reply.delivery`; nobody else receives the turn then.
+    The reply raises NotFound (session-not-found), Refused (session-closed, not-participant,
+    not-your-turn), Conflict, Refused (session-full).
+    """
+    recipients = f" {' '.join(to)} " if to else ""
+    args = (session_id, nonce, speaker, recipients, expected_turn, message.id, *answers)
+
+    def read(reply: Any) -> SentTurn:
+        outcome, detail, message = (word.decode() for word in reply)
+        _check_reply(session_id, outcome, speaker if outcome == "stranger" else detail)
+        return SentTurn(int(detail), message)
+
+    return Call(
+        "sessions/append_turn", shard_of(session_id), (*args, message.header, message.body), read
+    )
+
+
+def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:
+    """Reply to a request in a session. The reply is also a turn, unless it repeats one.
+
+    Raises InvalidInput (invalid-message), PayloadTooLarge; the reply of Redis as `append_turn`.
+    """
+    session_id = message.channel[1:]
+    encoded = encode_message(
+        message.channel,
+        body,
+        sender=speaker,
+        kind="reply",
+        correlation_id=message.id,
+        shard=shard_of(session_id),
+    )
+    requester = message.reply_to.partition(":")[2]
+    nonce, answers = f"reply:{message.id}:{digest(body)}", (requester, message.id, delivery)
+    return append_turn(session_id, speaker, encoded, nonce=nonce, answers=answers)
+
+
+def reply_to(
+    message: Message, body: Any, group: str, *, number: int, kind: str, sender: str, nonce: str
+) -> Call[Any]:
+    """Reply to any request, as a consumer of `group`. In a session, the last reply is a turn.
+
+    Arguments and errors are those of `reply.reply`.
+    """
+    if message.turn and kind == "last" and message.reply_to:
+        return answer(message, body, group.removeprefix("@"), delivery=nonce)
+    return reply(
+        message, body, number=number, kind=kind, sender=sender or group, nonce=nonce, group=group
+    )
+
+
+def close(session_id: str, reason: str) -> Call[None]:
+    """Close a session. The reply raises NotFound (session-not-found)."""
+
+    def read(reply: Any) -> None:
+        _check_reply(session_id, reply.decode(), "")
+
+    return Call("sessions/close", shard_of(session_id), (session_id, reason), read)
+
+
+def get_session(
+    session_id: str, *, after: int = 0, limit: int = 0
+) -> Call[tuple[SessionView, list[Turn]]]:
+    """Read a session, and its turns after a number. The reply raises NotFound."""
+
+    def read(reply: Any) -> tuple[SessionView, list[Turn]]:
+        if not reply:
+            _check_reply(session_id, "unknown", "")
+        fields, people, places, turns = reply
+        found = [read_turn(session_id, entry, words) for entry, words in turns]
+        view = read_view(session_id, fields, raw_participants=people, raw_deliveries=places)
+        return view, [turn for turn in found if turn is not None]
+
+    return Call("sessions/get", shard_of(session_id), (session_id, after, limit), read)
+
+
+def list_sessions(
+    shard: int, name: str = "", *, offset: int = 0, limit: int = PAGE
+) -> Call[list[SessionView]]:
+    """List a page of sessions without their participants. Those with the latest turns come first.
+
+    name: only open sessions in which this agent takes part.
+    """
+
+    def read(reply: Any) -> list[SessionView]:
+        return [
+            read_view(id_.decode(), fields, updated_ms=float(moved), participant_count=present)
+            for id_, moved, fields, present in reply
+            if fields
+        ]
+
+    return Call("sessions/list", shard, (name, offset, limit), read)
+
+
+@dataclass(frozen=True, slots=True)
+class SessionCleanupPage:
+    """The result of one call."""
+
+    closed: int
+    deleted: int
+    """Sessions that were deleted."""
+    more: bool
+
+
+def cleanup_sessions(
+    shard: int, *, limit: int = 200, epoch: int | None = None
+) -> Call[SessionCleanupPage]:
+    """Close sessions whose time is over, and delete expired ones.
+
+    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    """
+    return Call(
+        "sessions/cleanup",
+        shard,
+        ("" if epoch is None else epoch, limit),
+        lambda reply: SessionCleanupPage(reply[0], reply[1], reply[2] == 1),
+    )
+
+
+_ERRORS: Final[dict[str, tuple[str, str, str]]] = {
+    "unknown": (
+        "session-not-found",
+        "There is no session {id}: it was never opened, or has been deleted.",
+        "",
+    ),
+    "closed": ("session-closed", "Session {id} is closed ({detail}).", "why"),
+    "nobody": (
+        "agent-not-found",
+        "Nobody consumes the mailbox of {detail!r}: start its worker, or subscribe to it.",
+        "agent",
+    ),
+    "busy": ("session-full", "{detail!r} takes part in 1,000 sessions already.", "name"),
+    "crowded": ("session-full", "Session {id} has the maximum number of participants.", ""),
+    "stranger": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
+    "absent": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
+    "not-yours": (
+        "not-your-turn",
+        "Session {id} has a fixed order, and it is the turn of {detail!r}.",
+        "next",
+    ),
+    "conflict": (
+        "conflict",
+        "Session {id} has a new turn: its last turn is {detail}. Read it, and try again.",
+        "turn",
+    ),
+    "full": ("session-full", "Session {id} has reached its limit of {detail}: close it.", ""),
+}
+"""Errors for the replies of scripts: code, message, and the name of the fact for the detail."""
+
+
+def _check_reply(session_id: str, outcome: str, detail: str) -> None:
+    """Raise the error for a reply, unless it is ok."""
+    if outcome == "ok":
+        return
+    code, words, fact = _ERRORS[outcome]
+    facts = {"id": session_id} | ({fact: detail} if fact else {})
+    raise from_code(code, words.format(id=session_id, detail=detail), **facts)

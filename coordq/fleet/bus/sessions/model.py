@@ -1,0 +1,191 @@
+"""The state of sessions, and their turns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
+from coordq.fleet.bus.model import Message, read_message
+
+_STATES: Final = {"j": "joined", "i": "invited", "l": "left"}
+
+
+@dataclass(frozen=True, slots=True)
+class Participant(JSONFields):
+    """A present, invited or former participant."""
+
+    name: str
+    state: str
+    """joined, invited or left."""
+    role: str
+    since_turn: int
+    """The number of the last turn when this state began."""
+    delivered: int = 0
+    """The number of the last turn that was delivered."""
+    pending: int = 0
+    """Delivered turns that were not acknowledged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A turn of a session."""
+
+    number: int
+    """From 1."""
+    speaker: str
+    """"" for turns of coordq, such as the end of the session."""
+    to: tuple[str, ...] | None
+    """The recipients; None for all participants. Empty for a reply, which goes to the requester."""
+    message: Message
+
+    @property
+    def kind(self) -> str:
+        """say, ask, reply, offer, joined, closed, or a word of your own."""
+        return self.message.kind
+
+    @property
+    def body(self) -> Any:
+        """The body of the message."""
+        return self.message.body
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        fields = self.message
+        return {
+            "turn": self.number,
+            "speaker": self.speaker,
+            "to": None if self.to is None else list(self.to),
+            "kind": fields.kind,
+            "id": fields.id,
+            "correlation_id": fields.correlation_id,
+            "sent_ms": fields.sent_ms,
+            "body": fields.body,
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class SessionView(JSONFields):
+    """The state of a session."""
+
+    id: str
+    state: str
+    """open or closed."""
+    about: Any
+    """What it is about: any JSON value from `open`."""
+    opened_by: str
+    opened_ms: int
+    closed_ms: int
+    """0 while it is open."""
+    close_reason: str
+    """Why it was closed: a given reason, or empty, idle, deadline."""
+    order: str
+    """free, or round-robin: the participants speak in turn."""
+    next_speaker: str
+    """The next speaker, if the order is round-robin."""
+    last_turn: int
+    """The number of the last turn."""
+    bytes: int
+    max_turns: int
+    max_bytes: int
+    max_participants: int
+    deadline_ms: int
+    """When it is closed in any case, in milliseconds since 1970; 0 means never."""
+    participant_count: int = 0
+    """Number of present participants."""
+    participants: tuple[Participant, ...] = ()
+    """Also invited and former ones. Empty in a list of sessions."""
+    updated_ms: int = 0
+    """When the last turn was added; only in a list of sessions."""
+
+    @property
+    def joined(self) -> tuple[str, ...]:
+        """The names of present participants, in the order in which they joined."""
+        return tuple(one.name for one in self.participants if one.state == "joined")
+
+
+def _read_fields(flat: Sequence[bytes]) -> dict[str, str]:
+    words = [word.decode(errors="replace") for word in flat]
+    return dict(zip(words[::2], words[1::2], strict=True))
+
+
+def _read_participants(
+    flat: Sequence[bytes], raw_deliveries: Sequence[Any]
+) -> tuple[Participant, ...]:
+    deliveries = {
+        raw_deliveries[at].decode(): (int(raw_deliveries[at + 1]), int(raw_deliveries[at + 2]))
+        for at in range(0, len(raw_deliveries), 3)
+    }
+    found = []
+    for name, text in _read_fields(flat).items():
+        state, since, order, role = text.split(" ", 3)
+        participant = Participant(
+            name, _STATES[state], role, int(since), *deliveries.get(name, (0, 0))
+        )
+        found.append((int(order), participant))
+    return tuple(participant for _, participant in sorted(found, key=lambda pair: pair[0]))
+
+
+def _json_or_text(text: str) -> Any:
+    try:
+        return read_json(text)
+    except ValueError:
+        return text
+
+
+def read_view(
+    session_id: str,
+    flat: Sequence[bytes],
+    *,
+    raw_participants: Sequence[bytes] = (),
+    raw_deliveries: Sequence[Any] = (),
+    updated_ms: float = 0,
+    participant_count: int | None = None,
+) -> SessionView:
+    """Read a session from HASH bus:session:<id> and the reply of sessions/get.
+
+    participant_count: the number of participants, if `raw_participants` is not given.
+    """
+    fields = _read_fields(flat)
+    participants = _read_participants(raw_participants, raw_deliveries)
+    if participant_count is None:
+        participant_count = sum(one.state == "joined" for one in participants)
+
+    def number(field: str) -> int:
+        return count_or_zero(fields.get(field))
+
+    return SessionView(
+        id=session_id,
+        state=fields.get("state", ""),
+        about=_json_or_text(fields.get("about") or "null"),
+        opened_by=fields.get("by", ""),
+        opened_ms=number("opened"),
+        closed_ms=number("closed"),
+        close_reason=fields.get("why", ""),
+        order=fields.get("order", ""),
+        next_speaker=fields.get("next", "") if fields.get("order") == "round-robin" else "",
+        last_turn=number("turn"),
+        bytes=number("bytes"),
+        max_turns=number("turns"),
+        max_bytes=number("most"),
+        max_participants=number("people"),
+        deadline_ms=number("until"),
+        participant_count=participant_count,
+        participants=participants,
+        updated_ms=round(updated_ms),
+    )
+
+
+def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | None:
+    """Decode a turn; None if coordq did not write it."""
+    fields = dict(zip(flat[::2], flat[1::2], strict=True))
+    number = int(entry.partition(b"-")[0])
+    try:
+        message = read_message(f"~{session_id}", "normal", fields[b"h"], fields[b"b"], turn=number)
+    except READ_ERRORS:
+        return None
+    recipients = fields.get(b"t", b"*").decode(errors="replace")
+    to = None if recipients == "*" else tuple(name for name in recipients.split() if name != "-")
+    return Turn(number, fields.get(b"f", b"").decode(errors="replace"), to, message)

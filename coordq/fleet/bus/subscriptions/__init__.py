@@ -1,0 +1,1 @@
+"""Subscriptions of clients: `client.bus.subscribe`."""

@@ -1,0 +1,104 @@
+# Generated from ../group_member.py by scripts/generate_sync_client.py: do not edit.
+"""A subscription as a member of its consumer group, shared by both clients."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Final
+from uuid import uuid4
+
+from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound, suppress_errors
+from coordq.fleet.bus._sync import operations
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.listener_registry import register_subscription
+from coordq.fleet.bus.calls.receive import ReceiveResult, Settlement, ack_and_receive
+
+HEARTBEAT_S: Final = 2.0
+_log = logging.getLogger("coordq")
+
+
+class GroupMember:
+    """Joins a group, receives from it, shows that it is alive, and leaves.
+
+    named: the settings that it changes in an existing group, from `explicit_settings`.
+    """
+
+    def __init__(
+        self, engine: Engine, group: ConsumerGroup, consumer: str, named: Sequence[int]
+    ) -> None:
+        self._engine = engine
+        self.group = group
+        """After `join`, the group as Redis knows it."""
+        self.consumer = consumer
+        self.shards = engine.shards
+        self._asked = group
+        self._named = named
+        self._adds_patterns = bool(group.patterns) and not group.ephemeral
+        self._owns_group = group.ephemeral
+        self._joined: set[int] = set()
+
+    def join(self) -> None:
+        """Creates the group, or applies the patterns and settings given to `subscribe`."""
+        asked = self._asked
+        if self._adds_patterns:
+            for shard in range(self.shards):
+                self._engine.run(
+                    register_subscription(shard, self.consumer, asked, "join", self._named)
+                )
+        else:
+            operations.add_group(self._engine, asked, only_new=True)
+        if not self._owns_group:
+            self.group = (operations.group(self._engine, asked.name, first_shard_only=True)).group
+
+    def receive(self, shard: int, limit: int, settled: Sequence[Settlement] = ()) -> ReceiveResult:
+        """Settles messages and fetches up to `limit`. Raises NotFound (group-not-found)."""
+        taken = self._engine.run(self._call(shard, limit, settled))
+        self._joined.add(shard)
+        if taken.missing_groups:
+            name = self.group.name
+            if not self._owns_group:
+                raise NotFound(
+                    f"Group {name!r} was deleted, or was idle for too long: subscribe again.",
+                    code="group-not-found",
+                    group=name,
+                )
+            _log.warning(
+                "subscription %s was silent for too long and may have missed messages", name
+            )
+            self._joined.discard(shard)
+            self.join()
+        return taken
+
+    def heartbeat(self) -> None:
+        """Shows that the consumer is alive, and wakes another one if messages wait."""
+        for shard in range(self.shards):
+            self.receive(shard, 0)
+            if self._adds_patterns:
+                self._engine.run(register_subscription(shard, self.consumer, self._asked, "renew"))
+
+    def leave(self) -> None:
+        """Gives back all held messages, also after a lost reply. Deletes an ephemeral group."""
+        owned, self._owns_group = self._owns_group, False
+        self._joined.clear()
+        for shard in range(self.shards):
+            self._engine.run(self._call(shard, 0, ()))
+            if self._adds_patterns:
+                self._engine.run(register_subscription(shard, self.consumer, self._asked, "leave"))
+        if owned:
+            with suppress_errors("group-not-found"):
+                operations.delete_group(self._engine, self.group.name)
+
+    def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
+        return ack_and_receive(
+            shard,
+            self.consumer,
+            [self.group.name],
+            limit=limit,
+            nonce=uuid4().hex,
+            settlements=settled,
+            is_first_call=shard not in self._joined,
+            prefetch=True,
+        )

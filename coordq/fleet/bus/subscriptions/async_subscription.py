@@ -1,0 +1,294 @@
+"""Receives messages of a consumer group, for an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.number_validation import whole
+from coordq.engine import keys
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, blocking
+from coordq.errors import CoordqError
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import extend_visibility
+from coordq.fleet.bus.delivery import AsyncDelivery
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.sessions.calls import reply_to
+from coordq.fleet.bus.subscriptions.prefetch_buffer import PREFETCH_S, PrefetchBuffer
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    Settled,
+    settlements,
+)
+from coordq.work.tasks import arguments
+
+REPLY_S: Final = 1.0
+"""Extra seconds that `receive` waits for Redis, so that timeout=0 can return a message."""
+
+
+class AsyncSubscription(AsyncAPIBase):
+    """A consumer of a group. Use it with `async with`, and iterate over it."""
+
+    def __init__(self, engine: AsyncEngine, buffer: PrefetchBuffer) -> None:
+        super().__init__(engine)
+        self._buffer = buffer
+        self._lock = asyncio.Lock()  # for the buffer; nobody holds it while waiting for a message
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._receivers = 0
+        self._fetching: asyncio.Task[float | CoordqError] | None = None
+        self._watchers: dict[int, asyncio.Task[None]] = {}
+        self._woken = asyncio.Event()
+        self._has_prefetched = asyncio.Event()
+        self._maintaining: asyncio.Task[None] | None = None
+        self._acks: list[EntryAck] = []
+        self._acking: asyncio.Future[None] | None = None
+        self._tasks = BackgroundTasks()
+        self._closed = False
+        self._opened = False
+
+    @property
+    def group(self) -> ConsumerGroup:
+        """The consumer group."""
+        return self._buffer.group
+
+    async def open(self) -> Self:
+        """Creates the group, as the first `receive` does."""
+        if not self._opened:
+            async with self._lock:
+                if not self._opened and not self._closed:
+                    await self._buffer.open()
+                    self._opened = True
+        if not self._closed and (self._maintaining is None or self._maintaining.done()):
+            self._has_prefetched = asyncio.Event()
+            method, every_s = weakref.WeakMethod(self._maintain), self._buffer.maintain_every_s()
+            self._maintaining = self._tasks.start(
+                _keep_maintained(method, self._has_prefetched, every_s)
+            )
+        return self
+
+    # -- receive -------------------------------------------------------------------------------
+
+    async def receive(self, timeout: float | None = None) -> AsyncDelivery | None:
+        """Returns the next message, or None after `timeout` seconds. None: waits without limit.
+
+        Returns None also when the subscription is closed, before or during the call.
+        """
+        found = await self.receive_many(1, timeout)
+        return found[0] if found else None
+
+    async def receive_many(
+        self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[AsyncDelivery] = ()
+    ) -> list[AsyncDelivery]:
+        """Returns up to `limit` messages as soon as there is one, or [] after `timeout` seconds.
+
+        ack: acknowledges these first.
+        """
+        whole("limit", limit, 1)
+        timeout_s = arguments.timeout("timeout", timeout)
+        if ack:
+            await self.ack_many(ack)
+        self._loop = self._loop or asyncio.get_running_loop()
+        if self._loop is not asyncio.get_running_loop():
+            raise CoordqError(
+                "A subscription belongs to the event loop that first received from it. "
+                "Subscribe again on this loop."
+            )
+        await self.open()
+        if not (self._closed or self._lock.locked()) and (found := self._buffer.take_ready(limit)):
+            return [AsyncDelivery(self, each) for each in found]
+        deadline = None if timeout_s is None else monotonic() + timeout_s
+        self._receivers += 1
+        try:
+            async with asyncio.timeout(None if timeout_s is None else timeout_s + REPLY_S):
+                return [AsyncDelivery(self, each) for each in await self._receive(limit, deadline)]
+        except TimeoutError:
+            return []
+        finally:
+            self._receivers -= 1
+
+    async def __aiter__(self) -> AsyncIterator[AsyncDelivery]:
+        while not self._closed:
+            delivery = await self.receive()
+            if delivery is not None:
+                yield delivery
+
+    async def _receive(self, limit: int, deadline: float | None) -> list[PrefetchedMessage]:
+        while True:
+            async with self._lock:
+                if self._closed:
+                    return []
+                found = await self._buffer.take(limit)
+            if found:
+                return found
+            if self._fetching is None or self._fetching.done():
+                self._fetching = self._tasks.start(self._fetch(limit))
+            wait_s = await asyncio.shield(self._fetching)  # a cancelled caller loses no message
+            if isinstance(wait_s, CoordqError):
+                raise wait_s
+            if wait_s > 0 and not self._closed:
+                left_s = BLOCK_S if deadline is None else deadline - monotonic()
+                if left_s <= 0:
+                    return []
+                await self._block(min(left_s, wait_s))
+
+    async def _fetch(self, limit: int) -> float | CoordqError:
+        """Fills an empty buffer. Returns for how many seconds to wait, or the error to raise."""
+        async with self._lock:
+            if self._closed or self._buffer.messages:
+                return 0
+            self._woken.clear()
+            try:
+                wait_s = await self._buffer.fetch(limit, {})
+            except CoordqError as error:
+                return error
+            if not self._buffer.messages:
+                return wait_s
+            self._has_prefetched.set()
+            return 0
+
+    async def _block(self, wait_s: float) -> None:
+        """Waits to be woken, on all shards at once."""
+        for shard in range(self._shards):
+            if shard not in self._watchers or self._watchers[shard].done():
+                self._watchers[shard] = self._tasks.start(self._watch(shard))
+        with waiting(), suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self._woken.wait()
+
+    async def _watch(self, shard: int) -> None:
+        """Wakes the callers of `receive` when a shard may have a message."""
+        key = bu_keys.marker(keys.root(self._namespace, shard), self.group.name)
+        words = ("BZPOPMIN", key, blocking(BLOCK_S))
+        with suppress(CoordqError):  # the next fetch meets the same error, and raises it
+            while not await self._engine.execute(shard, *words, timeout_s=BLOCK_S):
+                if not self._receivers:
+                    return
+            if not self._receivers:  # the message is for another consumer then
+                async with self._lock:
+                    if not self._closed:
+                        await self._buffer.member.heartbeat()
+            self._buffer.next_shard = shard
+            self._woken.set()
+
+    async def _maintain(self) -> bool:
+        """Sends heartbeats and gives back unused messages. Returns False when closed."""
+        async with self._lock:
+            if not self._closed:
+                self._has_prefetched.clear()
+                with suppress(CoordqError):  # `receive` meets the same error, and raises it
+                    await self._buffer.maintain()
+                    if self._buffer.messages:
+                        self._has_prefetched.set()
+        return not self._closed
+
+    # -- acknowledge ---------------------------------------------------------------------------
+
+    async def ack_many(self, deliveries: Sequence[AsyncDelivery]) -> None:
+        """Acknowledges many messages in one round trip per shard."""
+        entries = [each.entry for each in deliveries if each.entry.ack_one()]
+        try:
+            await self.settle(settlements("a", entries))
+        except BaseException:
+            for entry in entries:
+                entry.undo()
+            raise
+
+    async def ack(self, entry: EntryAck) -> None:
+        """Acknowledges an entry, together with others that are acknowledged at the same time."""
+        self._acks.append(entry)
+        if self._acking is None:
+            self._acking = BackgroundTasks.start_awaited(self._flush_acks())
+        await asyncio.shield(self._acking)
+
+    async def _flush_acks(self) -> None:
+        await asyncio.sleep(0)  # lets all tasks that are ready now add theirs
+        entries, self._acks, self._acking = self._acks, [], None
+        await self.settle(settlements("a", entries))
+
+    async def settle(self, settled: Settled) -> None:
+        """Tells Redis what became of entries."""
+        await self._buffer.settle(settled)
+
+    async def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
+        """Keeps a message for another visibility timeout. False: another consumer has it."""
+        entry = prefetched.entry
+        if (
+            await self._engine.run(
+                extend_visibility(entry.shard, self._buffer.consumer, [entry.given])
+            )
+            == 0
+        ):
+            return False
+        entry.since = monotonic()
+        return True
+
+    def returned(self, prefetched: PrefetchedMessage) -> None:
+        """Notes that a message was not handled and will come again."""
+        self._buffer.returned(prefetched)
+
+    async def reply(
+        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+    ) -> None:
+        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
+        group = self.group.name
+        await self._engine.run(
+            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
+        )
+
+    # -- close ---------------------------------------------------------------------------------
+
+    async def close(self) -> None:
+        """Gives back the messages that are not acknowledged. A group without a name ends.
+
+        A coroutine that waits in `receive` returns.
+        """
+        self._closed, loop = True, self._loop
+        if loop is not None and loop is not asyncio.get_running_loop() and loop.is_running():
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), loop))
+            return
+        self._woken.set()
+        async with self._lock:
+            tasks = [
+                task
+                for task in self._tasks
+                if task is not self._fetching and task.get_loop() is asyncio.get_running_loop()
+            ]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if self._opened:
+                self._opened = False
+                await self._buffer.close()
+
+    async def __aenter__(self) -> Self:
+        return await self.open()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+async def _keep_maintained(
+    method: weakref.WeakMethod[Callable[[], Coroutine[Any, Any, bool]]],
+    has_prefetched: asyncio.Event,
+    every_s: float,
+) -> None:
+    """Maintains a subscription until it is closed, or nobody refers to it any more."""
+    while True:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(every_s):
+                await has_prefetched.wait()
+            await asyncio.sleep(PREFETCH_S / 2)
+        maintain = method()
+        if maintain is None or not await maintain():
+            return
+        del maintain

@@ -1,0 +1,225 @@
+"""Messages that a consumer has fetched and not delivered yet, shared by both clients."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+from uuid import uuid4
+
+from coordq.base.clock import monotonic
+from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, chunks
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import (
+    EVENTS,
+    ReceivedEntry,
+    ReceiveResult,
+    Settlement,
+    ack_and_receive,
+    settle_all,
+    start_deliveries,
+)
+from coordq.fleet.bus.subscriptions.group_member import HEARTBEAT_S, GroupMember
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    Settled,
+    read_messages,
+    settlements,
+)
+
+PREFETCH: Final = 16
+PREFETCH_MAX: Final = 500
+PREFETCH_S: Final = 0.1
+"""For so long a message may wait in the buffer: Redis adds this to its visibility timeout."""
+GAP: Final = "ebus.gap"
+"""The stream name of the notice that events were missed. Redis does not store that notice."""
+EVENTS_EVERY_S: Final = 0.25
+"""How often to fetch events: nothing wakes those who wait for them."""
+UNREADABLE: Final = "coordq did not write it"
+
+
+class PrefetchBuffer:
+    """The fetched messages of one consumer, and the operations of its subscription.
+
+    Only `settle` may run at the same time as another operation.
+    """
+
+    def __init__(self, engine: AsyncEngine, member: GroupMember, prefetch: int) -> None:
+        self._engine = engine
+        self.member = member
+        self.consumer = member.consumer
+        self.prefetch = min(whole("prefetch", prefetch, 1), PREFETCH_MAX)
+        self.messages: deque[PrefetchedMessage] = deque()
+        self.next_shard = 0
+        """The shard that the next fetch asks first."""
+        self._fetched = 0
+        self._fetched_s = self._heartbeat_s = monotonic()
+
+    @property
+    def group(self) -> ConsumerGroup:
+        """The consumer group."""
+        return self.member.group
+
+    async def open(self) -> None:
+        """Joins the group."""
+        await self.member.join()
+
+    async def close(self) -> None:
+        """Gives back all messages, and leaves the group."""
+        await self.settle(self.drain())
+        await self.member.leave()
+
+    async def settle(self, settled: Settled) -> None:
+        """Tells Redis what became of entries."""
+        for shard, each in settled.items():
+            if each:
+                nonce = uuid4().hex
+                await self._engine.run(
+                    ack_and_receive(
+                        shard, self.consumer, (), limit=0, nonce=nonce, settlements=each
+                    )
+                )
+
+    async def fetch(self, limit: int, settled: Settled) -> float:
+        """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.
+
+        Returns for how many seconds to wait if nothing came.
+        """
+        wait_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S
+        want, first, shards = max(limit, self._batch_size()), self.next_shard, self.member.shards
+        self._fetched = 0
+        for shard in (*range(first, shards), *range(first)):
+            if len(self.messages) >= limit:
+                break
+            self.next_shard = (shard + 1) % shards
+            amount = want - len(self.messages)
+            taken = await self.member.receive(shard, amount, settled.pop(shard, ()))
+            self._fetched += len(taken.entries)
+            await self.settle({shard: self.add(shard, taken)})
+            if taken.entries or taken.more:
+                wait_s = 0
+            elif taken.next_due_ms is not None:
+                wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
+        await self.settle(settled)
+        self._fetched_s = monotonic()
+        return wait_s
+
+    def _batch_size(self) -> int:
+        """Returns how many messages the consumer takes in half of PREFETCH_S, by its last batch."""
+        growth = PREFETCH_S / 2 / max(monotonic() - self._fetched_s, PREFETCH_S / 4)
+        return min(self.prefetch, int(self._fetched * growth))
+
+    def take_ready(self, limit: int) -> list[PrefetchedMessage]:
+        """Like `take`, but takes none if one needs a call to Redis, which is rare."""
+        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        for each in found:
+            if each.entry.since < stale_since or each.entry.lost or not each.entry.given.counted:
+                return []
+        for _ in found:
+            if not self.messages:  # a signal handler has closed it
+                return []
+            self.messages.popleft().entry.started = True
+        return found
+
+    async def take(self, limit: int) -> list[PrefetchedMessage]:
+        """Takes up to `limit` messages for a handler. After an error all are still here.
+
+        Each counts as delivered, and has its whole visibility timeout left.
+        """
+        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        unsure = [
+            each.entry
+            for each in found
+            if each.entry.since < stale_since or not each.entry.given.counted
+        ]
+        if unsure:
+            await self._start(unsure)
+        for _ in range(min(len(found), len(self.messages))):  # a signal handler may have closed it
+            prefetched = self.messages.popleft()
+            if prefetched.entry.lost:
+                self.returned(prefetched)
+            else:
+                prefetched.entry.started = True
+                self.delivered(prefetched)
+        return [each for each in found if each.entry.started and not each.entry.lost]
+
+    async def _start(self, entries: Sequence[EntryAck]) -> None:
+        """Begins deliveries in Redis. Marks the entries that it does not hold any more."""
+        for shard in {entry.shard for entry in entries}:
+            held = [each for each in entries if each.shard == shard and each.given.place != GAP]
+            for some in chunks(held):
+                started = await self._engine.run(
+                    start_deliveries(shard, self.consumer, [one.given for one in some])
+                )
+                for entry, is_started in zip(some, started, strict=True):
+                    entry.lost = not is_started and not entry.settled
+
+    def maintain_every_s(self) -> float:
+        """Returns how often `maintain` is needed while the buffer is empty."""
+        return HEARTBEAT_S
+
+    async def maintain(self) -> None:
+        """Sends heartbeats and gives back unused messages, also while the handler is busy."""
+        await self._maintain_messages()
+        if monotonic() - self._heartbeat_s >= HEARTBEAT_S:
+            self._heartbeat_s = monotonic()
+            await self.member.heartbeat()
+
+    async def _maintain_messages(self) -> None:
+        """Gives messages that have waited for too long back to the group, uncounted."""
+        if self.messages and self._fetched_s < monotonic() - PREFETCH_S:
+            unused = {
+                id(each.entry): each.entry
+                for each in self.messages
+                if not each.entry.started and each.entry.given.place != GAP
+            }
+            await self.settle(settlements("r", list(unused.values())))
+            self.messages = deque(each for each in self.messages if id(each.entry) not in unused)
+
+    def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
+        """Keeps fetched messages. Returns how to settle entries that cannot be read."""
+        unreadable: list[ReceivedEntry] = []
+        now, accept = monotonic(), self.accept
+        for given in fetched.entries:
+            entry = EntryAck(given, shard, 1, now)
+            try:
+                if given.place[0] != EVENTS:
+                    accept(PrefetchedMessage(given.message(), entry))
+                    continue
+                found = [
+                    PrefetchedMessage(message, entry) for message in read_messages(shard, given)
+                ]
+            except READ_ERRORS:
+                found = []
+            if not found:
+                unreadable.append(given)
+            entry.open_messages = len(found)
+            self.messages += found
+        return settle_all("d", unreadable, reason=UNREADABLE)
+
+    def accept(self, prefetched: PrefetchedMessage) -> None:
+        """Keeps one message for delivery."""
+        self.messages.append(prefetched)
+
+    def delivered(self, prefetched: PrefetchedMessage) -> None:
+        """Notes that a message was delivered."""
+
+    def returned(self, prefetched: PrefetchedMessage) -> None:
+        """Notes that a message was given back to the group, and will come again."""
+
+    def stale_since(self) -> float:
+        """Returns the time before which fetched messages have less than a visibility timeout."""
+        return monotonic() - PREFETCH_S
+
+    def drain(self) -> Settled:
+        """Empties the buffer. Returns how to give the messages back."""
+        entries = {id(each.entry): each.entry for each in self.messages}
+        self.messages.clear()
+        return settlements("r", [entry for entry in entries.values() if entry.finish()])

@@ -1,0 +1,122 @@
+"""What all consumers share: their groups and names, the messages they hold, and settlements."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from uuid import uuid4
+
+from coordq.errors import InvalidOption
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, new_group
+from coordq.fleet.bus.calls.receive import EVENTS, ReceivedEntry, Settlement, settle_all
+from coordq.fleet.bus.causal.clock import MissingMessage
+from coordq.fleet.bus.channel import mailbox
+from coordq.fleet.bus.model import Message
+from coordq.work.tasks.events.model import read_entry
+
+REDELIVERY_S: Final = 1.0
+REDELIVERY_MAX_S: Final = 60.0
+Settled = dict[int, list[Settlement]]
+"""By shard."""
+
+
+@dataclass(slots=True)
+class EntryAck:
+    """The state of a stream entry, which is acknowledged when all its messages are."""
+
+    given: ReceivedEntry
+    shard: int = 0
+    open_messages: int = 1
+    since: float = 0.0
+    """When its visibility timeout began, by `clock.monotonic`."""
+    settled: bool = False
+    started: bool = False
+    """Whether a handler has got one of its messages."""
+    lost: bool = False
+    """Whether it went back to the group while it was in the buffer."""
+
+    def ack_one(self) -> bool:
+        """Counts an acknowledged message. Returns whether the entry is to be acknowledged now."""
+        self.open_messages -= 1
+        return self.open_messages <= 0 and self.finish()
+
+    def undo(self) -> None:
+        """Reopens the entry, because Redis was not told."""
+        self.open_messages, self.settled = max(1, self.open_messages + 1), False
+
+    def finish(self) -> bool:
+        """Settles the entry. Returns False if it was settled before."""
+        was_settled, self.settled = self.settled, True
+        return not was_settled
+
+
+def settlements(verdict: str, entries: Sequence[EntryAck], **more: Any) -> Settled:
+    """Builds what each shard is told about entries: one verdict for all."""
+    by_shard: dict[int, list[ReceivedEntry]] = {}
+    for entry in entries:
+        by_shard.setdefault(entry.shard, []).append(entry.given)
+    return {shard: settle_all(verdict, given, **more) for shard, given in by_shard.items()}
+
+
+@dataclass(slots=True)
+class PrefetchedMessage:
+    """A message that was fetched, and the entry that holds it."""
+
+    message: Message
+    entry: EntryAck
+    missing: tuple[MissingMessage, ...] = ()
+    """In causal order: predecessors that did not come."""
+
+
+def consumer_group(patterns: Sequence[str], name: str | None, **options: object) -> ConsumerGroup:
+    """Returns the group that a subscription reads.
+
+    The pattern `@<agent>` stands for that agent's mailbox, and names the group. Without a name the
+    group belongs to this consumer alone, and ends with it. Raises InvalidInput (invalid-topic,
+    invalid-name), InvalidOption.
+    """
+    mailboxes = [pattern for pattern in patterns if isinstance(pattern, str) and pattern[:1] == "@"]
+    topics = [pattern for pattern in patterns if pattern not in mailboxes]
+    if len(mailboxes) > 1 or (mailboxes and name not in {None, mailboxes[0]}):
+        raise InvalidOption(
+            f"A mailbox has a group of its own: subscribe to {mailboxes[0]!r} separately.",
+            option="group",
+        )
+    if not patterns and name is None:
+        raise InvalidOption("Subscribe to at least one pattern, or name an existing group.")
+    if mailboxes:
+        return new_group(mailbox(mailboxes[0][1:]), *topics, **options)
+    if name is None:
+        return replace(new_group(f"sub-{uuid4().hex[:16]}", *topics, **options), ephemeral=True)
+    return new_group(name, *topics, **options)
+
+
+def new_consumer_name() -> str:
+    """Makes a unique name for a consumer."""
+    host = socket.gethostname().partition(".")[0] or "host"
+    return f"{host}-{os.getpid()}-{uuid4().hex[:8]}"
+
+
+def redelivery_delay_ms(delay: float | None, attempt: int) -> int:
+    """Returns `delay` in ms; by default a second, doubled with each attempt, at most a minute."""
+    if delay is None:
+        delay = min(REDELIVERY_MAX_S, REDELIVERY_S * 2 ** min(attempt - 1, 10))
+    return round(delay * 1000)
+
+
+def read_messages(shard: int, given: ReceivedEntry) -> Iterator[Message]:
+    """Yields the messages of an entry: one, or one for each event in an entry of events."""
+    if given.place[:1] != EVENTS or given.header:
+        yield given.message()
+        return
+    for event in read_entry(shard, (given.entry_id.encode(), [b"e", given.body])):
+        yield Message(
+            id=f"{shard}/{given.entry_id}/{event.subject}",
+            channel=given.place[1:],
+            body=event.to_json(),
+            kind="event",
+            attempt=given.attempt,
+        )

@@ -1,0 +1,223 @@
+"""Receives messages of a consumer group, for code that blocks."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from threading import Event, RLock
+from typing import Any, Self
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.number_validation import whole
+from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import BLOCK_S, blocking
+from coordq.engine.sync_concurrency import sleep
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus._sync.delivery import Delivery
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.receive import extend_visibility
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.sessions.calls import reply_to
+from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PREFETCH_S, PrefetchBuffer
+from coordq.fleet.bus.subscriptions.received_messages import (
+    EntryAck,
+    PrefetchedMessage,
+    Settled,
+    settlements,
+)
+from coordq.work.tasks import arguments
+
+
+class Subscription(APIBase):
+    """A consumer of a group. Thread-safe. Use it with `with`, and iterate over it."""
+
+    def __init__(self, engine: Engine, buffer: PrefetchBuffer) -> None:
+        super().__init__(engine)
+        self._buffer = buffer
+        self._lock = RLock()  # for the buffer; nobody holds it while waiting for a message
+        self._blocking_shard = 0
+        self._closed = False
+        self._has_prefetched = Event()
+        buffer.open()
+        BackgroundTasks.start_thread(
+            _keep_maintained,
+            weakref.WeakMethod(self._maintain),
+            self._has_prefetched,
+            buffer.maintain_every_s(),
+            name="coordq-subscription",
+        )
+
+    @property
+    def group(self) -> ConsumerGroup:
+        """The consumer group."""
+        return self._buffer.group
+
+    def open(self) -> Self:
+        """Does nothing: the group was created with this object."""
+        return self
+
+    # -- receive -------------------------------------------------------------------------------
+
+    def receive(self, timeout: float | None = None) -> Delivery | None:
+        """Returns the next message, or None after `timeout` seconds. None: waits without limit.
+
+        Returns None also when the subscription is closed, before or during the call.
+        """
+        found = self.receive_many(1, timeout)
+        return found[0] if found else None
+
+    def receive_many(
+        self, limit: int = 100, timeout: float | None = None, *, ack: Sequence[Delivery] = ()
+    ) -> list[Delivery]:
+        """Returns up to `limit` messages as soon as there is one, or [] after `timeout` seconds.
+
+        ack: acknowledges these in the same round trip.
+        """
+        whole("limit", limit, 1)
+        timeout_s = arguments.timeout("timeout", timeout)
+        deadline = None if timeout_s is None else monotonic() + timeout_s
+        settled = settlements("a", [each.entry for each in ack if each.entry.ack_one()])
+        try:
+            found = self._receive(limit, deadline, settled)
+        except CoordqError:
+            if ack or not self._closed:
+                raise
+            found = []
+        return [Delivery(self, prefetched) for prefetched in found]
+
+    def _receive(
+        self, limit: int, deadline: float | None, settled: Settled
+    ) -> list[PrefetchedMessage]:
+        while True:
+            with self._lock:
+                if self._closed:
+                    self.settle(settled)
+                    return []
+                found, wait_s = self._take_or_fetch(limit, settled)
+            settled = {}
+            if found:
+                return found
+            if wait_s > 0:
+                left_s = BLOCK_S if deadline is None else deadline - monotonic()
+                if left_s <= 0:
+                    return []
+                self._block(min(left_s, wait_s))
+
+    def _take_or_fetch(self, limit: int, settled: Settled) -> tuple[list[PrefetchedMessage], float]:
+        """Returns messages, and for how many seconds to wait if there is none."""
+        buffer, wait_s = self._buffer, 0.0
+        if not buffer.messages:
+            wait_s = buffer.fetch(limit, settled)
+        elif settled:
+            self.settle(settled)
+        found = buffer.take_ready(limit) or buffer.take(limit)
+        if buffer.messages and not self._has_prefetched.is_set():
+            self._has_prefetched.set()
+        return found, 0 if buffer.messages else wait_s
+
+    def __iter__(self) -> Iterator[Delivery]:
+        while not self._closed:
+            delivery = self.receive(BLOCK_S)
+            if delivery is not None:
+                yield delivery
+
+    def _maintain(self) -> bool:
+        """Sends heartbeats and gives back unused messages. Returns False when closed."""
+        with self._lock, suppress(CoordqError):  # `receive` meets the same error, and raises it
+            if not self._closed:
+                self._has_prefetched.clear()
+                self._buffer.maintain()
+                if self._buffer.messages:
+                    self._has_prefetched.set()
+        return not self._closed
+
+    @waiting()
+    def _block(self, wait_s: float) -> None:
+        """Waits to be woken, on one shard after the other."""
+        self._blocking_shard = (self._blocking_shard + 1) % self._shards
+        block_s = max(0.001, wait_s / self._shards)
+        root = keys.root(self._namespace, self._blocking_shard)
+        words = ("BZPOPMIN", bu_keys.marker(root, self.group.name), blocking(block_s))
+        self._engine.execute(self._blocking_shard, *words, timeout_s=block_s)
+
+    # -- acknowledge ---------------------------------------------------------------------------
+
+    def ack_many(self, deliveries: Sequence[Delivery]) -> None:
+        """Acknowledges many messages in one round trip per shard."""
+        entries = [each.entry for each in deliveries if each.entry.ack_one()]
+        try:
+            self.settle(settlements("a", entries))
+        except BaseException:
+            for entry in entries:
+                entry.undo()
+            raise
+
+    def ack(self, entry: EntryAck) -> None:
+        """Acknowledges an entry."""
+        self.settle(settlements("a", [entry]))
+
+    def settle(self, settled: Settled) -> None:
+        """Tells Redis what became of entries."""
+        self._buffer.settle(settled)
+
+    def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
+        """Keeps a message for another visibility timeout. False: another consumer has it."""
+        entry = prefetched.entry
+        if (
+            self._engine.run(extend_visibility(entry.shard, self._buffer.consumer, [entry.given]))
+            == 0
+        ):
+            return False
+        entry.since = monotonic()
+        return True
+
+    def returned(self, prefetched: PrefetchedMessage) -> None:
+        """Notes that a message was not handled and will come again."""
+        self._buffer.returned(prefetched)
+
+    def reply(
+        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+    ) -> None:
+        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
+        group = self.group.name
+        self._engine.run(
+            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
+        )
+
+    # -- close ---------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Gives back the messages that are not acknowledged. A group without a name ends.
+
+        Any thread may call it; one that waits in `receive` returns, within two seconds at most.
+        """
+        with self._lock:
+            if not self._closed:
+                self._closed = True
+                self._has_prefetched.set()
+                self._buffer.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _keep_maintained(
+    method: weakref.WeakMethod[Callable[[], bool]], has_prefetched: Event, every_s: float
+) -> None:
+    """Maintains a subscription until it is closed, or nobody refers to it any more."""
+    while True:
+        if has_prefetched.wait(every_s):
+            sleep(PREFETCH_S / 2)
+        maintain = method()
+        if maintain is None or not maintain():
+            return
+        del maintain

@@ -1,0 +1,68 @@
+"""Waits for replies to questions, for code that blocks."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from uuid import uuid4
+
+from coordq.base.clock import monotonic
+from coordq.engine import keys
+from coordq.engine.call import BLOCK_S
+from coordq.engine.sync_engine import Engine
+from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
+from coordq.fleet.bus.channel import shard_of_channel
+
+
+class ReplyStream:
+    """The replies to one question, in a Redis stream of their own."""
+
+    def __init__(self, engine: Engine) -> None:
+        name = uuid4().hex[:16]
+        self._engine = engine
+        self.shard = shard_of_channel(name, engine.shards)
+        self.address = reply_address(self.shard, name)
+        """Where replies are sent; the question names it."""
+        self.key = bu_keys.replies(keys.root(engine.namespace, self.shard), name)
+        self._after = "0"
+        self._received: deque[Reply] = deque()
+        self.was_read = False
+
+    def next(self, limit_s: float) -> Reply | None:
+        """Waits for the next reply; None when none comes in time."""
+        deadline = monotonic() + limit_s
+        self.was_read = True
+        while not self._received:
+            block_s = min(BLOCK_S, deadline - monotonic())
+            if block_s <= 0:
+                return None
+            words = ("BLOCK", max(1, int(block_s * 1000)), "STREAMS", self.key, self._after)
+            found = self._engine.execute(self.shard, "XREAD", *words, timeout_s=block_s)
+            for entry, fields in found[0][1] if found else []:
+                self._after = entry.decode()
+                reply = read_reply(fields)
+                if reply is not None:
+                    self._received.append(reply)
+        return self._received.popleft()
+
+
+class ReplyWaiter:
+    """Gives each question a stream of its own, so that threads do not share a connection."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    @contextmanager
+    def expect(self) -> Iterator[ReplyStream]:
+        """Opens a stream for the replies to a question."""
+        stream = ReplyStream(self._engine)
+        try:
+            yield stream
+        finally:
+            if stream.was_read:
+                self._engine.execute(stream.shard, "UNLINK", stream.key)
+
+    def close(self) -> None:
+        """Does nothing: no question is left."""

@@ -1,1 +1,0 @@
-"""Gossip in a fleet: keys, seeds, and the member that a process runs."""

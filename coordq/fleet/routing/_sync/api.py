@@ -1,0 +1,135 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.routing`: find the agents that a text concerns, or that should do some work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import run_in_thread
+from coordq.engine.sync_engine import Engine
+from coordq.fleet.agents import arguments
+from coordq.fleet.agents._sync import selection
+from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents.balancers._sync.api import LoadBalancer
+from coordq.fleet.agents.directory import Directory
+from coordq.fleet.routing._sync.routing_context import RoutingContext
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.fleet.routing.cache import RouteCacheStats
+    from coordq.fleet.routing.model import Route, RouteDecision
+
+R = TypeVar("R")
+
+
+class RoutingAPI(APIBase):
+    """Routes texts to agents, and to routes that are declared by hand.
+
+    An agent is found by its interests, its capabilities and the domain of its persona; an offline
+    agent only while another one stands in for it. The index is kept in memory, and at most a second
+    older than the registry.
+    """
+
+    def __init__(self, engine: Engine, directory: Directory) -> None:
+        super().__init__(engine)
+        self.context = RoutingContext(engine, directory)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.agents.directory)
+
+    def configure(self, **options: Any) -> None:
+        """Changes how texts are routed, and clears the cache. What is left out has the default.
+
+        routes: example texts by name, for topics, tasks, or agents outside of the registry.
+        file: a file with routes, see `coordq/fleet/routing/routes_file.py`.
+        agents: False leaves out the agents of the registry.
+        embedder: "lexical" (default: compares words and parts of words, not their meaning),
+            "semantic" (with coordq[semantic]), a function, or an object with name, threshold and
+            embed(texts).
+        threshold: the similarity that is enough, -1 to 1. Default: that of the embedder.
+        fallback: where texts go that are similar to nothing.
+        cache: a coordq.RouteCacheOptions.
+
+        Raises InvalidInput (invalid-routes, invalid-name), InvalidSetting, CoordqError
+        (invalid-embedding).
+        """
+        router = self.context.router
+        run_in_thread(lambda: router.configure(**options))
+
+    def route(
+        self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
+    ) -> RouteDecision:
+        """Decides whom a text concerns: `.route`, or up to `top` of them in `.routes`, and why.
+
+        among: considers only these, such as agents that `client.agents.find` returned.
+        fresh: does not use the cache. With either argument nothing is cached.
+
+        Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding),
+        RedisUnreachable.
+        """
+        self.context.router.check(text)
+        self._refresh()
+        router = self.context.router.current
+        return self._compute(lambda: router.route(text, top=top, among=among, fresh=fresh))
+
+    def routes(self) -> Mapping[str, Route]:
+        """Returns all that a text can be routed to now, with the texts that describe it."""
+        self._refresh()
+        return self.context.router.current.routes
+
+    def cache_stats(self) -> RouteCacheStats:
+        """Returns the hits of the cache since `configure`, and how many of them were wrong."""
+        return self.context.router.current.report()
+
+    def load_balancer(
+        self,
+        kind: str = "two-choices",
+        *,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        task: str = "",
+        zone: str = "",
+        text: str = "",
+        max_load: float | None = None,
+        **options: Any,
+    ) -> LoadBalancer:
+        """Returns a balancer over the agents that meet the conditions. Keep it: it learns.
+
+        kind: round-robin, least-connections, response-time or two-choices.
+        options: warm_up_s, seconds in which new agents get less work; quantile of response-time,
+            "p50", "p95" or "p99".
+        The conditions are those of `client.agents.find`. It never picks an agent whose breaker,
+        `agent:<name>`, is open.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        from coordq.fleet.agents.balancers.strategies import make_balancer
+
+        query = arguments.make_query(
+            role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
+        )
+        balancer = make_balancer(kind, **options)
+        pool = selection.CandidatePool(
+            self._engine, self.context.directory, self.context.breakers, balancer, query
+        )
+        return LoadBalancer(balancer, pool.pick)
+
+    def _refresh(self) -> None:
+        """Updates the index when it is older than a second."""
+        router = self.context.router
+        if not router.should_refresh():
+            return
+        try:
+            update_directory(self._engine, router.directory)
+            run_in_thread(router.refresh)
+        except BaseException:
+            router.registry_unavailable()
+            raise
+
+    def _compute(self, function: Callable[[], R]) -> R:
+        """Calls an embedder, in a thread if it may take long."""
+        return function() if self.context.router.is_quick else run_in_thread(function)

@@ -1,0 +1,261 @@
+"""Caches routing decisions, for the same text and for similar ones.
+
+It stores where texts were routed, not the texts: only a digest, a vector, and what the guards
+compare. A decision for a similar text is a guess, so a sample of them is compared with a new
+decision, and the share of wrong ones is reported.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.confidence_interval import wilson_interval
+from coordq.base.json_fields import JSONFields
+from coordq.base.number_validation import is_number, is_whole
+from coordq.errors import InvalidOption
+from coordq.fleet.routing.model import RouteDecision
+from coordq.fleet.routing.similarity import key_terms as similarity_guards
+from coordq.fleet.routing.similarity.vector_search import VectorSearch
+
+if TYPE_CHECKING:
+    from coordq.fleet.routing.similarity.embedder import Matrix
+
+SIMILARITY: Final = 0.85
+CACHE_SIZE: Final = 1_024
+SIZE_MAX: Final = 65_536
+MARGIN: Final = "margin"
+"""The name of the guard against unclear decisions, in reports."""
+_CHECKED_MAX: Final = 4
+"""How many similar texts are checked by the guards before it is a miss."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouteCacheOptions:
+    """How decisions are cached. Raises InvalidOption for invalid values."""
+
+    size: int = CACHE_SIZE
+    """How many decisions are cached; the least recently used are dropped. 0: none."""
+    similarity: float = SIMILARITY
+    """How similar a text must be to a cached one, 0 to 1. Above 1 only the same text counts. See
+    `scripts/evaluate_routes.py`."""
+    margin: float = 0.15
+    """How clear a decision must be to be used for a text with similarity 0.85: the score is so far
+    from the threshold, and from the second route. More similar texts need less; see `needed`."""
+    guards: Iterable[str] = similarity_guards.ALL
+    """What similar texts must have in common; see `guards.GUARDS`."""
+    check_every: int = 20
+    """Every so many hits for a similar text, from the first on, the decision is made again and
+    compared. 0: never, and the false-route rate is unknown."""
+
+    def __post_init__(self) -> None:
+        _check("size", self.size, 0, SIZE_MAX)
+        _check("check_every", self.check_every, 0, 2**31)
+        _check_number("similarity", self.similarity)
+        _check_number("margin", self.margin)
+        if not 0 < self.similarity < 2:  # noqa: PLR2004 - above 1 it is switched off
+            raise InvalidOption(
+                f"similarity={self.similarity}: use a number above 0 and up to 1, or more than 1 "
+                "for the same text only.",
+                option="similarity",
+            )
+        if not 0 <= self.margin <= 1:
+            raise InvalidOption(f"margin={self.margin}: use a number from 0 to 1.", option="margin")
+        object.__setattr__(self, "guards", similarity_guards.check_guards(self.guards))
+
+    def needed(self, similarity: float) -> float:
+        """How clear a decision must be to be used for a text with this similarity.
+
+        What the texts do not have in common may be similar to any phrase: it has the length `(1 -
+        s²)^½`.
+        """
+        unlike = max(0.0, 1 - similarity * similarity) / (1 - SIMILARITY * SIMILARITY)
+        return self.margin * math.sqrt(unlike)
+
+
+@dataclass(frozen=True, slots=True)
+class RouteCacheStats(JSONFields):
+    """Counts of the cache since its creation. Rates are from 0 to 1, None when unknown."""
+
+    JSON_PROPERTIES = ("hit_rate", "false_rate", "false_rate_at_most")
+
+    entries: int
+    exact: int
+    """Hits for the same text."""
+    similar: int
+    """Hits for a similar text that passed the guards."""
+    misses: int
+    guarded: dict[str, int] = field(default_factory=dict)
+    """By guard: similar texts that it rejected. They are misses unless another text was similar,
+    too."""
+    checked: int = 0
+    """Hits for similar texts that were compared with a new decision."""
+    wrong: int = 0
+    """Those of them with another route; they were corrected."""
+
+    @property
+    def hit_rate(self) -> float | None:
+        """The share of hits of both kinds."""
+        return _share(self.exact + self.similar, self.exact + self.similar + self.misses)
+
+    @property
+    def false_rate(self) -> float | None:
+        """The share of wrong ones among the compared hits; exact hits are never wrong."""
+        return _share(self.wrong, self.checked)
+
+    @property
+    def false_rate_at_most(self) -> float | None:
+        """The upper bound of that rate with a confidence of 95 %."""
+        return wilson_interval(self.wrong, self.checked)[1] if self.checked else None
+
+
+@dataclass(slots=True)
+class _Entry:
+    decision: RouteDecision
+    same: RouteDecision
+    """The decision as returned for the same text."""
+    slot: int
+    signature: similarity_guards.Signature
+    clearance: float
+    """How much the scores may change before the route changes."""
+
+
+class RouteCache:
+    """A limited number of decisions by text, for one version of the routes. Not thread-safe."""
+
+    def __init__(self, settings: RouteCacheOptions) -> None:
+        self._settings = settings
+        self._guards = tuple(settings.guards)
+        self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
+        self._keys: dict[int, bytes] = {}
+        self._vectors = VectorSearch()
+        self._exact = self._similar = self._misses = self._checked = self._wrong = 0
+        self._guarded: dict[str, int] = {}
+
+    def same(self, text: str) -> RouteDecision | None:
+        """The decision for the same text."""
+        key = digest(text)
+        entry = self._entries.get(key)
+        if entry is None:
+            return None
+        self._exact += 1
+        self._entries.move_to_end(key)
+        return entry.same
+
+    def like(
+        self, text: str, vector: Matrix, decide: Callable[[], RouteDecision]
+    ) -> RouteDecision | None:
+        """The decision for a similar text; `decide` makes a new one, to compare."""
+        found = self._find_similar(text, vector)
+        if found is None:
+            self._misses += 1
+            return None
+        key, similarity = found
+        decision = self._entries[key].decision
+        self._entries.move_to_end(key)
+        every = self._settings.check_every
+        due = every and self._similar % every == 0
+        self._similar += 1
+        if due:
+            self._checked += 1
+            right = decide()
+            if right.route != decision.route:
+                self._wrong += 1
+                if key in self._entries:  # in a cache of one entry `decide` has replaced it
+                    self._forget(key)
+                return right
+        rule = "nearest" if decision.rule == "phrase" else decision.rule
+        return replace(decision, rule=rule, cached="similar", similarity=similarity)
+
+    def keep(self, text: str, vector: Matrix, decision: RouteDecision) -> None:
+        """Add a new decision."""
+        if not self._settings.size:
+            return
+        key = digest(text)
+        if key in self._entries:
+            self._forget(key)
+        while len(self._entries) >= self._settings.size:
+            self._forget(next(iter(self._entries)))
+        slot = self._vectors.add(vector)
+        self._keys[slot] = key
+        same = replace(decision, cached="exact")
+        signature = similarity_guards.signature(text, self._guards)
+        self._entries[key] = _Entry(decision, same, slot, signature, clearance(decision))
+
+    def clear(self) -> None:
+        """Remove all decisions; the counts go on."""
+        self._entries.clear()
+        self._keys.clear()
+        self._vectors = VectorSearch()
+
+    def report(self) -> RouteCacheStats:
+        """The counts of hits, misses and wrong hits."""
+        return RouteCacheStats(
+            entries=len(self._entries),
+            exact=self._exact,
+            similar=self._similar,
+            misses=self._misses,
+            guarded=dict(self._guarded),
+            checked=self._checked,
+            wrong=self._wrong,
+        )
+
+    def _find_similar(self, text: str, vector: Matrix) -> tuple[bytes, float] | None:
+        """The most similar text that passes the guards; the oldest of equal ones."""
+        if self._settings.similarity > 1:
+            return None
+        found = self._vectors.near(vector, self._settings.similarity)
+        if not found:
+            return None
+        signature = similarity_guards.signature(text, self._guards)
+        for slot, score in found[:_CHECKED_MAX]:
+            key = self._keys[slot]
+            entry = self._entries[key]
+            guard = similarity_guards.differs(signature, entry.signature, self._guards)
+            if guard is None and entry.clearance < self._settings.needed(score):
+                guard = MARGIN
+            if guard is None:
+                return key, score
+            self._guarded[guard] = self._guarded.get(guard, 0) + 1
+        return None
+
+    def _forget(self, key: bytes) -> None:
+        entry = self._entries.pop(key)
+        del self._keys[entry.slot]
+        self._vectors.remove(entry.slot)
+
+
+def digest(text: str) -> bytes:
+    """A digest that identifies a text."""
+    return blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).digest()
+
+
+def clearance(decision: RouteDecision) -> float:
+    """How much the scores may change before another route is chosen, or none."""
+    if not decision.candidates:
+        return 1.0
+    best = decision.candidates[0]
+    from_threshold = abs(best.score - best.threshold)
+    if decision.rule == "phrase" or not best.near:
+        return from_threshold
+    return min(from_threshold, decision.margin)
+
+
+def _share(part: int, whole: int) -> float | None:
+    return part / whole if whole else None
+
+
+def _check(option: str, value: Any, low: int, high: int) -> None:
+    if not is_whole(value, low, high):
+        raise InvalidOption(
+            f"{option}={value!r}: use a whole number from {low} to {high}.", option=option
+        )
+
+
+def _check_number(option: str, value: Any) -> None:
+    if not is_number(value):
+        raise InvalidOption(f"{option}={value!r} is not a number.", option=option)

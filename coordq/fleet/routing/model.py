@@ -1,0 +1,236 @@
+"""Routes, their validation, and routing decisions with their reasons."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal, TypeAlias
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge, is_error
+
+ROUTES_MAX: Final = 10_000
+PHRASES_MAX: Final = 200
+"""Phrases of one route."""
+PHRASE_MAX: Final = 1_000
+"""Characters of one phrase."""
+TEXT_MAX: Final = 16_384
+"""Characters of a text that is routed."""
+_KEYS: Final = ("texts", "threshold")
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A target of texts: an agent, a topic or a task."""
+
+    name: str
+    texts: tuple[str, ...]
+    """Phrases that describe it; phrases like real requests work best."""
+    threshold: float | None = None
+    """The similarity that a text needs, -1 to 1; None: as the router says."""
+
+
+Routes: TypeAlias = Mapping[str, "Route | Iterable[str] | Mapping[str, Any]"]
+"""Routes as callers give them: phrases by name, or `{"texts": [...], "threshold": 0.4}`, or a
+`Route`."""
+
+
+def checked(routes: Routes) -> dict[str, Route]:
+    """Validate routes; returns them by name, sorted. Raises InvalidInput (invalid-routes)."""
+    if not isinstance(routes, Mapping):
+        raise _invalid("", f"write texts by name, not {type(routes).__name__}")
+    if len(routes) > ROUTES_MAX:
+        raise _invalid("", f"{len(routes):,} routes are too many: write at most {ROUTES_MAX:,}")
+    made = [checked_route(name, given) for name, given in routes.items()]
+    return {route.name: route for route in sorted(made, key=lambda route: route.name)}
+
+
+def checked_route(name: Any, given: Any) -> Route:
+    """Validate one route. Raises InvalidInput (invalid-routes)."""
+    try:
+        check_name("route", name)
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        raise InvalidInput(str(error), code="invalid-routes", route=name) from error
+    if isinstance(given, Route):
+        given = {"texts": given.texts, "threshold": given.threshold}
+    elif not isinstance(given, Mapping):
+        given = {"texts": given}
+    for key in given:
+        if key not in _KEYS:
+            raise _invalid(name, f"{key!r} is not known; known here: {', '.join(_KEYS)}")
+    return Route(name, _texts(name, given.get("texts")), _threshold(name, given.get("threshold")))
+
+
+def check_threshold(value: Any) -> float:
+    """`value` itself when it is a valid threshold. Raises InvalidInput (invalid-routes)."""
+    return _checked_threshold("", value)
+
+
+def check_text(text: Any) -> str:
+    """`text` itself when it can be routed. Raises InvalidArguments, PayloadTooLarge."""
+    if not isinstance(text, str):
+        raise InvalidArguments(
+            f"A text to route must be str, not {type(text).__name__}. Pass the readable text of "
+            "the message.",
+            kind=type(text).__name__,
+        )
+    if not text.strip():
+        raise InvalidArguments("The text to be routed is empty.", kind="str")
+    if len(text) > TEXT_MAX:
+        raise PayloadTooLarge(
+            f"A text of {len(text):,} characters is too long to be routed: at most {TEXT_MAX:,}. "
+            "Pass its beginning, or a summary.",
+            size=len(text),
+            limit=TEXT_MAX,
+        )
+    return text
+
+
+def _texts(name: str, given: Any) -> tuple[str, ...]:
+    if isinstance(given, str) or not isinstance(given, Iterable) or isinstance(given, Mapping):
+        raise _invalid(name, f'write a list of texts, ["..."], not {_excerpt(given)}')
+    texts = tuple(given)
+    if not texts:
+        raise _invalid(name, "write at least one text that describes it")
+    if len(texts) > PHRASES_MAX:
+        raise _invalid(name, f"{len(texts)} texts are too many: write at most {PHRASES_MAX}")
+    for text in texts:
+        if not isinstance(text, str) or not text.strip():
+            raise _invalid(name, f"{_excerpt(text)} is not text: write words that describe it")
+        if len(text) > PHRASE_MAX:
+            raise _invalid(
+                name, f"a text of {len(text):,} characters is too long: at most {PHRASE_MAX:,}"
+            )
+    return tuple(dict.fromkeys(texts))
+
+
+def _threshold(name: str, value: Any) -> float | None:
+    return None if value is None else _checked_threshold(name, value)
+
+
+def _checked_threshold(name: str, value: Any) -> float:
+    if not is_number(value, -1, 1):
+        raise _invalid(name, f"threshold = {_excerpt(value)}: write a number from -1 to 1")
+    return float(value)
+
+
+def _excerpt(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= 60 else text[:57] + "..."  # noqa: PLR2004 - a line's worth
+
+
+def _invalid(name: str, what: str) -> InvalidInput:
+    place = f"route {name}: " if name else "routes: "
+    return InvalidInput(f"{place}{what}.", code="invalid-routes", route=name)
+
+
+Rule: TypeAlias = Literal["phrase", "nearest", "fallback", "none"]
+Cached: TypeAlias = Literal["no", "exact", "similar"]
+
+CANDIDATES_SHOWN: Final = 5
+"""Candidates that an explanation lists."""
+_REASONS: Final = {
+    "phrase": "the text is one of its phrases",
+    "nearest": "it is the most similar route, and reaches its threshold",
+    "fallback": "no route reaches its threshold, so the fallback is used",
+    "none": "no route reaches its threshold, and there is no fallback",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RouteCandidate(JSONFields):
+    """A route with its similarity to the text."""
+
+    JSON_PROPERTIES = ("near",)
+
+    route: str
+    score: float
+    """Its similarity, from -1 to 1; scores of different embedders cannot be compared."""
+    phrase: str
+    """Its most similar phrase."""
+    threshold: float
+    """The score that it needs."""
+    negated: bool = False
+    """Whether a negation in the text rules it out, whatever its score."""
+
+    @property
+    def near(self) -> bool:
+        """Whether it reaches its threshold, and is not ruled out."""
+        return self.score >= self.threshold and not self.negated
+
+
+@dataclass(frozen=True, slots=True)
+class RouteDecision(JSONFields):
+    """The route for a text."""
+
+    JSON_PROPERTIES = ("score", "margin", "negated")
+
+    route: str | None
+    """The best route, else the fallback, else None."""
+    routes: tuple[str, ...]
+    """The routes that reach their threshold, best first, as many as requested; else the
+    fallback."""
+    rule: Rule
+    """How `route` was chosen: by one of its phrases, by similarity, as the fallback; or none."""
+    candidates: tuple[RouteCandidate, ...]
+    """The most similar routes, best first, whether they reach their threshold or not; ties by
+    name."""
+    embedder: str
+    version: int
+    """The version of the routes."""
+    cached: Cached = "no"
+    """Whether the decision comes from the cache: for the same text (exact) or for a similar one."""
+    similarity: float | None = None
+    """The similarity to that text."""
+
+    @property
+    def score(self) -> float:
+        """The score of the best candidate; 0 without routes."""
+        return self.candidates[0].score if self.candidates else 0.0
+
+    @property
+    def margin(self) -> float:
+        """How far the best candidate is ahead of the second."""
+        second = self.candidates[1].score if len(self.candidates) > 1 else 0.0
+        return round(self.score - second, 4)
+
+    @property
+    def negated(self) -> bool:
+        """Whether no route was chosen because the text says what is not wanted."""
+        return bool(self.candidates) and self.candidates[0].negated
+
+    def explain(self) -> list[str]:
+        """Explain the decision: the route, the rule, and each candidate."""
+        reason = "the text says what is not wanted" if self.negated else _REASONS[self.rule]
+        lines = [f"{self.route or 'no route'}: {reason}"]
+        lines += [
+            self._explain_candidate(place)
+            for place in range(min(CANDIDATES_SHOWN, len(self.candidates)))
+        ]
+        if self.cached == "exact":
+            lines.append("from the cache: the same text was routed before")
+        elif self.cached == "similar":
+            lines.append(
+                f"from the cache: a text with similarity {self.similarity:.2f}, and the same "
+                "numbers, names and negation, was routed before; the scores are its own"
+            )
+        lines.append(f"embedder {self.embedder}, version {self.version} of the routes")
+        return lines
+
+    def _explain_candidate(self, place: int) -> str:
+        one = self.candidates[place]
+        words = f'{one.route} {one.score:.4f} for "{one.phrase}"'
+        if one.negated:
+            return f"{words}: ruled out by a negation"
+        if not one.near:
+            return f"{words}: below its threshold {one.threshold:g}"
+        if one.route in self.routes:
+            return f"{words}: chosen"
+        behind = self.score - one.score
+        return (
+            f"{words}: {behind:.4f} behind" if behind else f"{words}: the same score, later by name"
+        )

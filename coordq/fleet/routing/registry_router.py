@@ -1,0 +1,118 @@
+"""Routes texts to the agents of the registry, and to declared routes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from threading import Lock
+from typing import Any, Final
+
+from coordq.base.clock import monotonic
+from coordq.fleet.agents.directory import AWAY, AgentQuery, AgentView, Directory
+from coordq.fleet.agents.directory import STATES as ALL_STATES
+from coordq.fleet.routing.agent_phrases import phrases
+from coordq.fleet.routing.cache import RouteCacheOptions
+from coordq.fleet.routing.model import Route, Routes, check_text, checked
+from coordq.fleet.routing.router import SemanticRouter
+from coordq.fleet.routing.routes_file import RoutesFile, read_routes
+from coordq.fleet.routing.similarity.embedder import Embedding
+from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
+from coordq.fleet.supervisor import cache_invalidation
+
+MAX_AGE_S: Final = 1.0
+"""The directory is updated when it is older."""
+
+
+class RegistryRouter:
+    """A semantic router that follows the agents of a directory. Thread-safe."""
+
+    def __init__(self, directory: Directory) -> None:
+        self.directory = directory
+        self._lock = Lock()  # never held while an embedder is at work
+        self._refreshing = Lock()
+        self._updated_s = float("-inf")
+        self._read_s = float("-inf")
+        """When the agents of the current routes were read."""
+        self._seen: object = None
+        self._agents = True
+        self._declared: Mapping[str, Route] = {}
+        self.current = SemanticRouter()
+
+    def configure(
+        self,
+        *,
+        routes: Routes | None = None,
+        file: str | Path | None = None,
+        agents: bool = True,
+        embedder: Embedding = None,
+        threshold: float | None = None,
+        fallback: str | None = None,
+        cache: RouteCacheOptions | None = None,
+    ) -> None:
+        """Replaces router and declared routes. Changes nothing if an option is invalid."""
+        from_file = RoutesFile() if file is None else read_routes(Path(file))
+        declared = {**from_file.routes, **checked(routes or {})}
+        router = SemanticRouter(
+            declared,
+            embedder=from_file.embedder if embedder is None else embedder,
+            threshold=from_file.threshold if threshold is None else threshold,
+            fallback=from_file.fallback if fallback is None else fallback,
+            caching=cache,
+        )
+        with self._lock:
+            self.current, self._declared, self._agents = router, declared, agents
+            self._updated_s, self._seen = float("-inf"), None
+
+    @staticmethod
+    def check(text: str) -> None:
+        """Raises the errors of `SemanticRouter.route` for a text that cannot be routed."""
+        check_text(text)
+
+    @property
+    def is_quick(self) -> bool:
+        """Whether an event loop can call the embedder: it runs no model, and does no I/O."""
+        return isinstance(self.current.embedder, LexicalEmbedder)
+
+    def should_refresh(self) -> bool:
+        """Returns whether to update the directory now. If it is only old, one caller does."""
+        with self._lock:
+            now_s = monotonic()
+            if self._agents and cache_invalidation.AGENTS.changed_since(self._read_s):
+                return True
+            if not self._agents or now_s - self._updated_s < MAX_AGE_S:
+                return False
+            if self._seen is not None:  # the first time, all callers wait for the agents
+                self._updated_s = now_s
+            return True
+
+    def registry_unavailable(self) -> None:
+        """Lets the next caller update the directory, because this one could not."""
+        with self._lock:
+            self._updated_s = float("-inf")
+
+    def refresh(self) -> None:
+        """Adds the agents that the directory knows now. Raises CoordqError (invalid-embedding)."""
+        with self._refreshing:
+            read_s = self.directory.read_s
+            views = self.directory.find(AgentQuery(states=frozenset(ALL_STATES)))
+            reachable = {view.name: view.version for view in views if _is_reachable(view)}
+            with self._lock:
+                router, declared, seen = self.current, self._declared, self._seen
+            now = (self.directory.revision, reachable)
+            if now != seen:
+                phrases_by_agent = dict(_describe(view) for view in views if view.name in reachable)
+                routes = {name: texts for name, texts in phrases_by_agent.items() if texts}
+                router.update({**routes, **declared}, router.version + 1)
+            with self._lock:
+                if router is self.current:  # else `configure` was called meanwhile
+                    self._seen, self._updated_s = now, monotonic()
+                    self._read_s = read_s
+
+
+def _is_reachable(view: AgentView) -> bool:
+    """Returns whether somebody receives its messages: the agent, or a stand-in."""
+    return view.state != AWAY or view.stand_in is not None
+
+
+def _describe(view: AgentView) -> tuple[str, Any]:
+    return view.name, phrases(view.interests, view.capabilities, view.persona.get("domain"))

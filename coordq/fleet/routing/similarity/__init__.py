@@ -1,0 +1,1 @@
+"""Embedders and vector search, which the memory uses too."""

@@ -1,0 +1,120 @@
+"""The protocol of embedders, and the choice of one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
+
+from coordq.errors import CoordqError, InvalidSetting
+from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
+from coordq.fleet.routing.similarity.sentence_encoder import SentenceEncoder, installed
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
+    Matrix: TypeAlias = NDArray[np.float32]
+
+DIMENSIONS_MAX: Final = 16_384
+NAMES: Final = ("lexical", "semantic")
+"""The embedders of coordq; see `choose`."""
+
+
+@runtime_checkable
+class Embedder(Protocol):
+    """Turns texts into vectors, which are similar for similar texts.
+
+    The same text always gets the same vector. Lengths do not matter: only directions are compared.
+    """
+
+    name: str
+    """Shown in decisions and reports."""
+    threshold: float
+    """The default similarity, -1 to 1, that a route needs. It depends on the embedder: 0.3 is high
+    for one and low for another. See `scripts/evaluate_routes.py`."""
+
+    def embed(self, texts: Sequence[str], /) -> Any:
+        """A vector for each text: a numpy array, or anything that can be converted to one."""
+        ...
+
+
+Embedding: TypeAlias = "Embedder | str | Callable[[Sequence[str]], Any] | None"
+"""An embedder as callers give it."""
+
+
+class CallableEmbedder:
+    """Makes an embedder of a function."""
+
+    def __init__(
+        self, function: Callable[[Sequence[str]], Any], *, name: str = "", threshold: float = 0.5
+    ) -> None:
+        self.name = name or getattr(function, "__name__", type(function).__name__)
+        self.threshold = threshold
+        self._function = function
+
+    def embed(self, texts: Sequence[str]) -> Any:
+        return self._function(texts)
+
+
+def choose(embedder: Embedding = None) -> Embedder:
+    """Find an embedder by name, object or function; None for `lexical`.
+
+    Raises InvalidSetting for an unknown name, or one whose extra or model cannot be loaded.
+    """
+    if embedder is None or embedder == LexicalEmbedder.name:
+        return LexicalEmbedder()
+    if embedder == SentenceEncoder.name:
+        return SentenceEncoder()
+    if isinstance(embedder, str):
+        raise InvalidSetting(
+            f"There is no embedder {embedder!r}. Use {' or '.join(NAMES)}, or pass a callable.",
+            embedder=embedder,
+        )
+    if isinstance(embedder, Embedder):
+        return embedder
+    if callable(embedder):
+        return CallableEmbedder(embedder)
+    raise InvalidSetting(
+        f"{type(embedder).__name__} is not an embedder. Pass a name, an object with name, threshold"
+        " and embed(texts), or a function of a list of texts.",
+        embedder=type(embedder).__name__,
+    )
+
+
+def available() -> tuple[str, ...]:
+    """The names of the installed embedders."""
+    return NAMES if installed() else (LexicalEmbedder.name,)
+
+
+def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = None) -> Matrix:
+    """Embed texts, and validate the vectors. Raises CoordqError (invalid-embedding)."""
+    import numpy as np
+
+    if isinstance(embedder, LexicalEmbedder):  # its vectors are always valid
+        return embedder.embed(texts)
+    given = embedder.embed(list(texts))
+    try:
+        matrix = np.asarray(given, dtype=np.float32)
+    except (TypeError, ValueError) as error:
+        raise _invalid(embedder, f"returned no matrix of numbers: {error}") from error
+    if matrix.ndim != 2 or len(matrix) != len(texts):  # noqa: PLR2004 - rows and columns
+        raise _invalid(embedder, f"returned the shape {matrix.shape} for {len(texts)} texts")
+    width = matrix.shape[1]
+    if not 0 < width <= DIMENSIONS_MAX:
+        raise _invalid(
+            embedder, f"returned vectors of {width} numbers; 1 to {DIMENSIONS_MAX} are allowed"
+        )
+    if dimensions is not None and width != dimensions:
+        raise _invalid(embedder, f"returned vectors of {width} numbers after some of {dimensions}")
+    if not np.isfinite(matrix).all():
+        raise _invalid(embedder, "returned numbers that are not finite")
+    return matrix
+
+
+def _invalid(embedder: Embedder, what: str) -> CoordqError:
+    return CoordqError(
+        f"The embedder {embedder.name} {what}. It must return a vector for each text, all of the "
+        "same length.",
+        code="invalid-embedding",
+        embedder=embedder.name,
+    )

@@ -1,0 +1,103 @@
+"""The default embedder: texts are similar if they share words and parts of words.
+
+It knows spelling, not meaning. "Refund my order" is similar to "order was refunded", but not to "I
+want my money back". That needs a model: see `sentence_encoder.py`, or any callable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+from zlib import crc32
+
+from coordq.base.tokenizer import STOP_WORDS, words
+
+if TYPE_CHECKING:
+    from coordq.fleet.routing.similarity.embedder import Matrix
+
+DIMENSIONS: Final = 1024
+_GRAMS: Final = (3, 4)
+"""Lengths of the parts of a word, whose ends are marked: `<wor`, `word`, `ord>`."""
+_PARTS_WEIGHT: Final = 1.5
+"""The weight of all parts of a word together; the word itself has 1."""
+_PAIR_WEIGHT: Final = 0.25
+"""The weight of two successive words."""
+_STOP_WORD: Final = 0.1
+"""The weight of a stop word."""
+_WORD_MAX: Final = 64
+"""Characters of a word that are split into parts."""
+_CACHE_MAX: Final = 16_384
+"""Words and pairs whose features are cached."""
+
+_Feature = tuple[int, float]
+_Packed = tuple[bytes, bytes]
+"""Positions and weights of features as bytes of numpy arrays, which can be joined quickly."""
+
+
+class LexicalEmbedder:
+    """Hashes words, pairs of words and character n-grams into a vector with `crc32`.
+
+    Nothing is learnt or downloaded, and every machine gets the same numbers. dimensions: more of
+    them cause fewer collisions and a slower search.
+    """
+
+    name = "lexical"
+    threshold = 0.2
+
+    def __init__(self, dimensions: int = DIMENSIONS) -> None:
+        self.dimensions = dimensions
+        self._cache: dict[str, _Packed] = {}
+
+    def embed(self, texts: Sequence[str]) -> Matrix:
+        """A vector for each text; zeros for a text without words, which is similar to nothing."""
+        import numpy as np
+
+        matrix = np.zeros((len(texts), self.dimensions), dtype=np.float32)
+        for row, text in zip(matrix, texts, strict=True):
+            features = self._features(words(text))
+            if features:
+                places, weights = map(b"".join, zip(*features, strict=True))
+                row[:] = np.bincount(
+                    np.frombuffer(places, dtype=np.intp),
+                    np.frombuffer(weights),
+                    minlength=self.dimensions,
+                )
+        return matrix
+
+    def _features(self, found: Sequence[str]) -> list[_Packed]:
+        features: list[_Packed] = []
+        known = self._cache.get
+        last = ""
+        for word in found:
+            features.append(known(word) or self._cached_features(word))
+            if word not in STOP_WORDS:
+                if last:
+                    pair = f"{last} {word}"
+                    features.append(known(pair) or self._cached_features(pair))
+                last = word
+        return features
+
+    def _cached_features(self, what: str) -> _Packed:
+        """The features of a word or a pair; cached, since most words occur again."""
+        import numpy as np
+
+        features = [self._hash(what, _PAIR_WEIGHT)] if " " in what else self._word_features(what)
+        places, weights = zip(*features, strict=True)
+        packed = np.array(places, dtype=np.intp).tobytes(), np.array(weights).tobytes()
+        if len(self._cache) >= _CACHE_MAX:
+            self._cache.clear()
+        self._cache[what] = packed
+        return packed
+
+    def _word_features(self, word: str) -> list[_Feature]:
+        if word in STOP_WORDS:
+            return [self._hash(word, _STOP_WORD)]
+        marked = f"<{word[:_WORD_MAX]}>"
+        parts = [marked[at : at + n] for n in _GRAMS for at in range(len(marked) - n + 1)]
+        weight = _PARTS_WEIGHT / len(parts) ** 0.5 if parts else 0.0
+        return [self._hash(word, 1.0), *(self._hash(f"#{part}", weight) for part in parts)]
+
+    def _hash(self, feature: str, weight: float) -> _Feature:
+        """The position of a feature, and its weight with a sign, so that collisions cancel out."""
+        number = crc32(feature.encode())
+        return number % self.dimensions, weight if number & 0x80000000 else -weight

@@ -1,0 +1,204 @@
+"""A matrix of vectors that are compared with one, with exact scores.
+
+Vectors are stored as whole numbers of length `SCALE`. Their products stay below 2**24, so every sum
+is exact in a float32, in any order: the scores do not depend on the order in which vectors were
+added. The error of a cosine is about 0.0001, to which it is rounded.
+
+Finds similar vectors without comparing most of the others.
+
+Vectors are divided into blocks. A block adds at most the product of its two lengths to a scalar
+product, so the lengths of all blocks, an eighth of the numbers, give an upper bound of the
+similarity. Different words are in different blocks: with the lexical embedder one or two of a
+thousand vectors remain to be compared. The result is exact.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from coordq.fleet.routing.similarity.embedder import Matrix
+
+SCALE: Final = 4000.0
+"""The length of the stored vectors; rounding adds at most 64, and 4064 squared is below 2**24."""
+DIGITS: Final = 4
+_ONE: Final = 10.0**DIGITS
+_INITIAL_ROWS: Final = 64
+"""The initial number of rows; it doubles."""
+
+
+class VectorMatrix:
+    """Vectors in numbered slots; the lowest free slot is reused first."""
+
+    def __init__(self) -> None:
+        self._matrix: Any = None
+        self._inverse: Any = None
+        self._free: list[int] = []
+        self._used: list[bool] = []
+
+    def __len__(self) -> int:
+        """The number of slots that a search compares, with free ones."""
+        return len(self._used)
+
+    def add(self, vector: Matrix) -> int:
+        """Add a vector; returns its slot."""
+        if self._free:
+            slot = heappop(self._free)
+        else:
+            slot = len(self._used)
+            self._reserve(slot, len(vector))
+            self._used.append(True)
+        self._used[slot] = True
+        self._matrix[slot], self._inverse[slot] = whole(vector)
+        return slot
+
+    def remove(self, slot: int) -> None:
+        """Remove the vector of a slot."""
+        self._used[slot] = False
+        self._matrix[slot] = 0
+        self._inverse[slot] = 0
+        heappush(self._free, slot)
+        if slot == len(self._used) - 1:
+            self._shrink()
+
+    def scores(self, vector: Matrix) -> NDArray[Any]:
+        """The cosine of each slot, to four digits; 0 for free slots and zero vectors."""
+        import numpy as np
+
+        if not self._used:
+            return np.zeros(0)
+        query, inverse = whole(vector)
+        held = len(self._used)
+        return cosines(self._matrix[:held], query, self._inverse[:held] * inverse)
+
+    def _shrink(self) -> None:
+        while self._used and not self._used[-1]:
+            self._used.pop()
+        self._free = [slot for slot in self._free if slot < len(self._used)]
+        heapify(self._free)
+
+    def _reserve(self, slot: int, dimensions: int) -> None:
+        import numpy as np
+
+        if self._matrix is None:
+            self._matrix = np.zeros((_INITIAL_ROWS, dimensions), dtype=np.float32)
+            self._inverse = np.zeros(_INITIAL_ROWS)
+        elif slot == len(self._matrix):
+            self._matrix = np.concatenate([self._matrix, np.zeros_like(self._matrix)])
+            self._inverse = np.concatenate([self._inverse, np.zeros_like(self._inverse)])
+
+
+def cosines(rows: Matrix, query: Matrix, inverses: NDArray[Any]) -> NDArray[Any]:
+    """The cosine of each row; inverses: 1 / (product of the lengths)."""
+    import numpy as np
+
+    found: NDArray[Any] = np.vecdot(rows, query) * inverses
+    found *= _ONE
+    np.rint(found, out=found)
+    found /= _ONE
+    np.minimum(found, 1.0, out=found)
+    np.maximum(found, -1.0, out=found)
+    return found
+
+
+def cosine(row: Matrix, query: Matrix, inverse: float) -> float:
+    """The cosine of one row, exactly as `cosines` calculates it."""
+    return max(-1.0, min(1.0, round(float(row @ query) * float(inverse) * _ONE) / _ONE))
+
+
+def normalize(vectors: Matrix) -> Matrix:
+    """A vector, or each row of a matrix, scaled to length 1; a zero vector stays one."""
+    import numpy as np
+
+    lengths = np.linalg.norm(vectors, axis=-1, keepdims=True)
+    scaled: Matrix = (vectors / np.where(lengths, lengths, 1)).astype(np.float32)
+    return scaled
+
+
+def whole(vector: Matrix) -> tuple[Matrix, float]:
+    """A vector scaled to whole numbers, and 1 / its length; zeros and 0 for a zero vector."""
+    import numpy as np
+
+    wide = vector.astype(np.float64)  # in which no square of a float32 overflows or vanishes
+    length = float((wide * wide).sum()) ** 0.5
+    if not length:
+        return vector, 0.0
+    wide *= SCALE / length
+    np.rint(wide, out=wide)
+    square = float((wide * wide).sum())
+    return wide.astype(np.float32), square**-0.5
+
+
+BLOCK: Final = 8
+"""Numbers per block."""
+_SHORT: Final = 256
+"""Shorter vectors are compared directly, which is as fast."""
+_SINGLE_MAX: Final = 8
+"""When more remain, all are compared at once, which is faster than one by one."""
+_TOLERANCE: Final = 10.0**-DIGITS
+"""More than the rounding error of scores."""
+
+
+class VectorSearch(VectorMatrix):
+    """Vectors in numbered slots, with a fast search for similar ones."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._block_lengths: Any = None
+
+    def add(self, vector: Matrix) -> int:
+        """Add a vector; returns its slot."""
+        import numpy as np
+
+        slot = super().add(vector)
+        lengths = _block_lengths(self._matrix[slot])
+        room = len(self._matrix)
+        if self._block_lengths is None:
+            self._block_lengths = np.zeros((room, len(lengths)), dtype=np.float32)
+        elif len(self._block_lengths) < room:
+            more = np.zeros((room - len(self._block_lengths), len(lengths)), dtype=np.float32)
+            self._block_lengths = np.concatenate([self._block_lengths, more])
+        self._block_lengths[slot] = lengths
+        return slot
+
+    def near(self, vector: Matrix, least: float) -> list[tuple[int, float]]:
+        """Slots with a score of at least `least`, which must be above 0, best first.
+
+        Ties go by number.
+        """
+        import numpy as np
+
+        held = len(self._used)
+        if not held:
+            return []
+        query, inverse = whole(vector)
+        inverses = self._inverse[:held] * inverse
+        if len(query) > _SHORT:
+            most = np.vecdot(self._block_lengths[:held], _block_lengths(query)) * inverses
+            left = np.nonzero(most >= least - _TOLERANCE)[0].tolist()
+            if len(left) <= _SINGLE_MAX:
+                scored = [
+                    (slot, cosine(self._matrix[slot], query, inverses[slot])) for slot in left
+                ]
+                return sorted((one for one in scored if one[1] >= least), key=_best_first)
+        scores = cosines(self._matrix[:held], query, inverses)
+        near = np.nonzero(scores >= least)[0]
+        return sorted(zip(near.tolist(), scores[near].tolist(), strict=True), key=_best_first)
+
+
+def _best_first(one: tuple[int, float]) -> tuple[float, int]:
+    return -one[1], one[0]
+
+
+def _block_lengths(numbers: Matrix) -> Matrix:
+    """The length of each block; its rounding error is below that of a score."""
+    import numpy as np
+
+    squares: Matrix = numbers * numbers
+    if len(squares) % BLOCK:
+        squares = np.concatenate([squares, np.zeros(-len(squares) % BLOCK, dtype=np.float32)])
+    lengths: Matrix = np.sqrt(squares.reshape(-1, BLOCK).sum(axis=1))
+    return lengths

@@ -1,0 +1,1 @@
+"""`coordq fleet up`: runs the groups of workers of a fleet file on one machine."""

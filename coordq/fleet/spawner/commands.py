@@ -1,0 +1,294 @@
+"""Carries out the commands that a spawner gets through Redis, and answers them.
+
+| command | means |
+| --- | --- |
+| `{"do": "scale", "sizes": {group: size}}` | have so many workers from now on |
+| `{"do": "restart", "group": ..., "rolling": ...}` | new processes; rolling: one after another |
+| `{"do": "drain", "group": ...}` | finish what runs, and start nothing until scaled |
+| `{"do": "down"}` | drain everything, and end |
+
+An empty group stands for all. The answers are stored under the `id` of the command:
+`{"say": "progress", "text": ...}`, and at last `{"say": "done", "text": ...}` or
+`{"say": "refused", "code": ..., "message": ...}`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.number_validation import is_whole
+from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound
+from coordq.fleet.spawner.change_notifier import ChangeNotifier
+from coordq.fleet.spawner.fleet_file import WORKERS_MAX
+from coordq.fleet.spawner.managed_process import LATE_S, ManagedProcess, ProcessPhase
+from coordq.fleet.spawner.redis_gateway import RedisGateway
+from coordq.fleet.spawner.worker_group import WorkerGroup
+from coordq.work.process.shutdown import STOP_S
+
+KNOWN_MAX: Final = 200
+"""So many ids are remembered: a command whose reply was lost is sent again."""
+GONE_S: Final = 10.0
+"""After being killed a process has exited within this time."""
+
+Message = dict[str, Any]
+Say = Callable[[str], Awaitable[None]]
+
+_log = logging.getLogger("coordq.spawner")
+
+
+class CommandHandler:
+    """Carries out commands, one per group at a time."""
+
+    def __init__(
+        self,
+        groups: dict[str, WorkerGroup],
+        *,
+        redis: RedisGateway,
+        changes: ChangeNotifier,
+        end: Callable[[str], None],
+    ) -> None:
+        self._groups = groups
+        self._redis = redis
+        self._changes = changes
+        self._end = end
+        self._known: deque[str] = deque(maxlen=KNOWN_MAX)
+        self._running: dict[str, asyncio.Future[None]] = {}
+        """By group: the operation that changes it."""
+        self._closed = False
+
+    def close(self) -> None:
+        """Stop all operations, and begin no others, because the fleet ends."""
+        self._closed = True
+        for group in self._groups.values():
+            self._interrupt(group)
+
+    def handle(self, message: Message) -> None:
+        """Start to carry out a command. Never raises."""
+        command_id = str(message.get("id", ""))
+        if command_id in self._known:
+            return
+        self._known.append(command_id)
+        self._redis.background.start(self._answer(command_id, message))
+
+    async def _answer(self, command_id: str, message: Message) -> None:
+        async def say(text: str) -> None:
+            await self._redis.answer(command_id, {"say": "progress", "text": text})
+
+        try:
+            text = await self._do(message, say)
+            answer = {"say": "done", "text": text}
+        except asyncio.CancelledError:
+            text = "Another command took its place."
+            answer = {"say": "refused", "code": Conflict.code, "message": text}
+        except CoordqError as error:
+            answer = {"say": "refused", "code": error.code, "message": str(error)}
+        await self._redis.answer(command_id, answer)
+
+    async def _do(self, message: Message, say: Say) -> str:
+        if self._closed and message.get("do") != "down":
+            raise Conflict("The fleet is ending.")
+        match message.get("do"):
+            case "scale":
+                return await self._scale(_sizes(message.get("sizes")), say)
+            case "restart":
+                rolling = message.get("rolling") is True
+                return await self._restart(str(message.get("group", "")), say, rolling=rolling)
+            case "drain":
+                return await self._drain(str(message.get("group", "")), say)
+            case "down":
+                return await self._down(say)
+        raise InvalidOption("Unknown command: use scale, restart, drain or down.")
+
+    # -- operations on groups ------------------------------------------------------------------
+
+    def _chosen(self, name: str) -> list[WorkerGroup]:
+        """One group, or all. Raises NotFound (fleet-not-found)."""
+        if not name:
+            return list(self._groups.values())
+        if name not in self._groups:
+            names = ", ".join(self._groups)
+            raise NotFound(
+                f"The fleet has no group {name!r}; it has: {names}.",
+                code="fleet-not-found",
+                group=name,
+            )
+        return [self._groups[name]]
+
+    async def _run_exclusively(
+        self, group: WorkerGroup, operation: str, work: Awaitable[None]
+    ) -> None:
+        """Run an operation on a group. No other command may disturb it, except one to drain it."""
+        task = BackgroundTasks.start_awaited(work)
+        self._running[group.name] = task
+        group.operation = operation
+        self._changes.notify()
+        try:
+            await task
+        finally:
+            task.cancel()
+            if self._running.get(group.name) is task:
+                del self._running[group.name]
+                group.operation = ""
+            self._changes.notify()
+
+    def _check_free(self, groups: list[WorkerGroup]) -> None:
+        for group in groups:
+            if group.name in self._running:
+                raise Conflict(
+                    f"Group {group.name} is {group.operation} already: wait until that is done, or "
+                    f"drain it.",
+                    group=group.name,
+                )
+
+    def _interrupt(self, group: WorkerGroup) -> None:
+        if (task := self._running.pop(group.name, None)) is not None:
+            task.cancel()
+        group.operation = ""
+
+    # -- commands ------------------------------------------------------------------------------
+
+    async def _scale(self, sizes: dict[str, int], say: Say) -> str:
+        groups = [self._chosen(name)[0] for name in sizes]
+        for group in groups:
+            _check_size(group, sizes[group.name])
+        self._check_free(groups)
+        for group in groups:
+            before = group.wanted
+            group.reset_given_up()
+            group.resize(sizes[group.name])
+            detail = f"{before} -> {group.wanted}: by command"
+            self._redis.record_event(group.name, "group-scaled", detail)
+            await say(f"{group.name}: {detail}")
+        for group in groups:
+            await self._wait_until_settled(group, sizes[group.name])
+        return ", ".join(f"{group.name} has {len(group.serving)}" for group in groups)
+
+    async def _wait_until_settled(self, group: WorkerGroup, size: int) -> None:
+        """Wait until a group has the size it was told to have. Raises what prevents it."""
+
+        def done() -> bool:
+            return group.wanted != size or group.settled or bool(group.given_up)
+
+        await self._changes.wait_until(done, timeout_s=self._timeout_s(group))
+        if group.given_up:
+            slot = group.given_up[0]
+            raise CoordqError(
+                f"Group {group.name} gave up worker {slot.number}: the last one {slot.failure}."
+            )
+        if group.wanted != size:
+            raise Conflict(f"Group {group.name} was told to have {group.wanted} meanwhile.")
+        if not group.settled:
+            raise CoordqError(f"Group {group.name} has not finished the change yet; it continues.")
+
+    def _timeout_s(self, group: WorkerGroup) -> float:
+        spec = group.spec
+        return max(spec.start_s, spec.drain_s + STOP_S + LATE_S + GONE_S)
+
+    async def _drain(self, name: str, say: Say) -> str:
+        groups = [group for group in self._chosen(name) if name or not group.spec.is_supervisor]
+        for group in groups:
+            self._interrupt(group)
+            group.drained = True
+            group.resize(0)
+            await say(f"{group.name}: {len(group.processes)} to end")
+        for group in groups:
+            await self._wait_until_settled(group, 0)
+        return "drained: " + ", ".join(group.name for group in groups)
+
+    async def _down(self, say: Say) -> str:
+        self._end("requested through Redis")
+        for group in self._groups.values():
+            await say(f"{group.name}: {len(group.processes)} to end")
+        groups = self._groups.values()
+        await self._changes.wait_until(lambda: not any(group.processes for group in groups))
+        return "down"
+
+    async def _restart(self, name: str, say: Say, *, rolling: bool) -> str:
+        groups = [group for group in self._chosen(name) if group.wanted]
+        self._check_free(groups)
+        for group in groups:
+            group.reset_given_up()
+            one_by_one = rolling and not group.spec.exclusive
+            work = self._restart_one_by_one if one_by_one else self._restart_all
+            await self._run_exclusively(group, "restarting", work(group, say))
+        for group in self._chosen(name):
+            await group.store_schedules()
+        return "restarted: " + (", ".join(group.name for group in groups) or "none has a worker")
+
+    async def _restart_all(self, group: WorkerGroup, say: Say) -> None:
+        """Drain all processes, then start new ones."""
+        old = list(group.processes)
+        for process in old:
+            process.drain()
+        await say(f"{group.name}: {len(old)} to end")
+        await self._wait_for_exit(group, old)
+        group.resize(group.wanted)
+        await self._wait_until_settled(group, group.wanted)
+
+    async def _restart_one_by_one(self, group: WorkerGroup, say: Say) -> None:
+        """Replace one process after another; the new one serves before the old one is drained."""
+        running = [one for one in group.processes if not one.draining]
+        group.resize(group.wanted)  # also starts what had been given up
+        for old in sorted(running, key=lambda one: one.number):
+            if old not in group.processes:
+                continue  # it has exited meanwhile, and its successor is new
+            new = await self._start_replacement(group, old.number)
+            await say(f"{group.name}.{old.number}: {new.shown} serves, {old.shown} drains")
+            await self._wait_for_exit(group, [old])
+        await self._wait_until_settled(group, group.wanted)
+
+    async def _wait_for_exit(self, group: WorkerGroup, old: list[ManagedProcess]) -> None:
+        await self._changes.wait_until(
+            lambda: not any(process in group.processes for process in old),
+            timeout_s=self._timeout_s(group),
+        )
+
+    async def _start_replacement(self, group: WorkerGroup, number: int) -> ManagedProcess:
+        """Start a process beside the one of this number; it takes over once it serves."""
+        try:
+            new = group.start_process(number, trial=True)
+        except OSError as error:
+            raise CoordqError(f"{group.name}.{number} could not be started: {error}.") from error
+        try:
+            await self._changes.wait_until(
+                lambda: new.phase is ProcessPhase.SERVING or new not in group.processes,
+                timeout_s=group.spec.start_s,
+            )
+        finally:
+            if new.phase is not ProcessPhase.SERVING:
+                new.drain()
+        if new.phase is not ProcessPhase.SERVING or new not in group.processes:
+            why = "ended before it served" if new not in group.processes else "does not serve"
+            raise CoordqError(
+                f"The replacement of {group.name}.{number} {why}; the old one goes on, and so do "
+                f"the others. Its log says why."
+            )
+        group.promote(new)
+        return new
+
+
+def _sizes(given: Any) -> dict[str, int]:
+    if not isinstance(given, dict) or not given:
+        raise InvalidOption("Say how many workers a group should have, such as mail=4.")
+    for name, size in given.items():
+        if not is_whole(size, 0, WORKERS_MAX):
+            raise InvalidOption(f"{name}={size!r}: use a whole number from 0 to {WORKERS_MAX}.")
+    return given
+
+
+def _check_size(group: WorkerGroup, size: int) -> None:
+    rule = group.spec.scaling_rule
+    if group.spec.is_supervisor and size > 1:
+        raise InvalidOption("One supervisor is enough on one machine: use 0 or 1.")
+    if rule is not None and size and not rule.min_workers <= size <= rule.max_workers:
+        span = f"between {rule.min_workers} and {rule.max_workers}"
+        raise InvalidOption(
+            f"Group {group.name} scales by itself {span}; {size} is outside. Change the fleet file "
+            "for that.",
+            group=group.name,
+        )

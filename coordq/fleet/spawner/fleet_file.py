@@ -1,0 +1,340 @@
+"""Reads fleet.toml, which says what groups of workers a machine runs, and how.
+
+    name = "shop"                      # by default this machine's name
+    url = "redis://10.0.0.5:6379"      # by default COORDQ_URL
+    consensus = "etcd://a,b,c"         # by default COORDQ_CONSENSUS, or lease mode
+
+    [groups.mail]
+    targets = ["./workers"]
+    queues = ["urgent:3", "mail"]
+    min = 1
+    max = 8                            # or workers = 4
+
+All values are checked before any process starts. An error names the file, the place and what to
+write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Final, Self, get_args
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic_core import ErrorDetails
+
+from coordq.base.addresses import parse_bind, parse_member_address, parse_seeds
+from coordq.base.config_file import unknown_key
+from coordq.base.file_reader import parse, read_text
+from coordq.errors import InvalidInput, is_error
+from coordq.fleet.spawner.fleet_file_fields import (
+    DAY_S,
+    URL,
+    Environment,
+    FilledText,
+    Flag,
+    Name,
+    Namespace,
+    Pairs,
+    Queues,
+    Targets,
+    Text,
+    check_short_name,
+    choice,
+    duration,
+    number,
+    whole,
+)
+
+WORKERS_MAX: Final = 256
+"""Workers of one group on one machine."""
+SUPERVISOR: Final = "supervisor"
+"""Name of the supervisor among the groups; no group may have it."""
+SHOWN_MAX: Final = 60
+"""Characters of a wrong value that an error message shows."""
+LEASE_BEATS: Final = 3
+"""A lease lasts at least this many heartbeats: one lost heartbeat must not cost a claim."""
+
+
+class Table(BaseModel):
+    """A table of the file. Unknown keys are errors."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class LimitsConfig(Table):
+    """Limits of a worker; 0 means no limit."""
+
+    max_rss: Annotated[float, number(0, 2**40)] = 0.0
+    """Megabytes. A child process that uses more is replaced."""
+    max_tasks_per_child: Annotated[int, whole(0, 2**53)] = 0
+    """A child process is replaced after this many tasks."""
+    drain_timeout: Annotated[float, duration(0, DAY_S)] = 30.0
+    """How long a worker that was asked to stop waits for running tasks."""
+    nice: Annotated[int, whole(0, 19)] = 0
+    """Scheduling priority, as of the command `nice`."""
+
+
+class StallConfig(Table):
+    """What happens to a child process whose event loop is blocked."""
+
+    after: Annotated[float, duration(0.5, DAY_S)] = 10.0
+    policy: Annotated[str, choice("report", "kill")] = "report"
+
+
+class RestartConfig(Table):
+    """How often the spawner restarts a worker that exited, before it gives up."""
+
+    max_restarts: Annotated[int, whole(0, 1000)] = 5
+    window: Annotated[float, duration(1, DAY_S)] = 60.0
+    """The spawner gives up after more than `max_restarts` within this time."""
+    initial_delay: Annotated[float, duration(0, 3600)] = 0.5
+    """Delay of the first restart; it doubles with each further one."""
+    max_delay: Annotated[float, duration(0, 3600)] = 15.0
+
+    @model_validator(mode="after")
+    def _check_window(self) -> Self:
+        if self.max_delay < self.initial_delay:
+            raise ValueError(
+                "max_delay is shorter than initial_delay: write max_delay = initial_delay or more"
+            )
+        waits = sum(
+            min(self.max_delay, self.initial_delay * 2**n) for n in range(self.max_restarts)
+        )
+        if waits > self.window:
+            raise ValueError(
+                f"{self.max_restarts} restarts wait {waits:g}s together, so there are never "
+                f"too many within {self.window:g}s: write a longer window, or a shorter max_delay"
+            )
+        return self
+
+
+class AutoscaleConfig(Table):
+    """When a group scales between its min and max."""
+
+    scale_up_age: Annotated[float, duration(0.1, DAY_S)] = 5.0
+    """The group grows when its oldest ready task is older than this and its workers are busy."""
+    utilisation: Annotated[float, number(0.05, 1)] = 0.7
+    """Target share of used slots. The group shrinks when fewer workers would stay below it."""
+    cooldown: Annotated[float, duration(0, DAY_S)] = 30.0
+    """How long a worker must have been unnecessary before the group shrinks."""
+
+
+class GroupConfig(Table):
+    """A group of identical workers."""
+
+    targets: Targets
+    """Files, folders or modules with tasks, as for `coordq worker`."""
+    queues: Queues = ()
+    """Pairs of name and weight. By default the queues that the tasks name."""
+    workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
+    """A fixed size; None when the group scales between `min` and `max`."""
+    min: Annotated[int, whole(0, WORKERS_MAX)] | None = None
+    max: Annotated[int, whole(1, WORKERS_MAX)] | None = None
+    processes: Annotated[int, whole(1, 256)] = 1
+    concurrency: Annotated[int, whole(1, 4096)] = 16
+    threads: Annotated[int, whole(0, 4096)] = 0
+    zone: Name | None = None
+    labels: Pairs = Field(default_factory=dict)
+    heartbeat_interval: Annotated[float, duration(0.05, 3600)] = 2.0
+    lease: Annotated[float, duration(0.15, DAY_S)] | None = None
+    """By default `coordq worker` derives it from the heartbeat interval."""
+    start_timeout: Annotated[float, duration(1, 3600)] = 60.0
+    """How long a worker may take to become ready; after that a rolling restart stops."""
+    environment: Environment = Field(default_factory=dict)
+    limits: LimitsConfig = Field(default_factory=LimitsConfig)
+    stall: StallConfig = Field(default_factory=StallConfig)
+    restart: RestartConfig = Field(default_factory=RestartConfig)
+    autoscale: AutoscaleConfig = Field(default_factory=AutoscaleConfig)
+
+    @model_validator(mode="after")
+    def _check_combinations(self) -> Self:
+        scales = self.min is not None or self.max is not None
+        if scales and self.workers is not None:
+            raise ValueError("workers cannot be used with min or max: write one or the other")
+        if "autoscale" in self.model_fields_set and not scales:
+            raise ValueError("autoscale needs a range: write min and max instead of workers")
+        if self.min is not None and self.max is None:
+            raise ValueError("min needs max: write max as well")
+        if self.max is not None and self.min_workers > self.max:
+            raise ValueError(
+                f"min = {self.min_workers} is above max = {self.max}: write min <= max"
+            )
+        if scales and not self.min_workers and not self.queues:
+            raise ValueError("min = 0 needs queues: list the queues whose tasks start a worker")
+        if self.lease is not None and self.lease < LEASE_BEATS * self.heartbeat_interval:
+            low = LEASE_BEATS * self.heartbeat_interval
+            raise ValueError(f"lease is shorter than three heartbeats: write {low:g}s or more")
+        return self
+
+    @property
+    def autoscales(self) -> bool:
+        """Whether the size of the group changes with the load."""
+        return self.max is not None
+
+    @property
+    def min_workers(self) -> int:
+        """The smallest number of workers."""
+        if not self.autoscales:
+            return 1 if self.workers is None else self.workers
+        return 1 if self.min is None else self.min
+
+
+class SupervisorConfig(Table):
+    """The supervisor that runs beside the groups."""
+
+    enabled: Flag = True
+    zone: Name | None = None
+    lease: Annotated[float, duration(0.5, 300)] | None = None
+    on_minority: Annotated[str, choice("auto", "read-only", "continue")] | None = None
+    audit_every: Annotated[float, duration(0.1, DAY_S)] | None = None
+    dead_retention: Annotated[float, duration(0, 3650 * DAY_S)] | None = None
+    event_retention: Annotated[float, duration(0, 3650 * DAY_S)] | None = None
+    stuck_after: Annotated[float, duration(0.1, 365 * DAY_S)] | None = None
+    health_port: Annotated[int, whole(0, 65_535)] | None = None
+    health_host: Text | None = None
+    environment: Environment = Field(default_factory=dict)
+    restart: RestartConfig = Field(default_factory=RestartConfig)
+
+
+class GossipConfig(Table):
+    """Makes each worker, and the supervisor, a gossip member."""
+
+    bind: FilledText
+    """HOST:FIRST-LAST, or HOST:0 for any ports: each process takes a free one."""
+    advertise: FilledText = ""
+    """The host at which other machines reach this one."""
+    seeds: FilledText = ""
+    """Members to join, as "a:7946,b:7946", besides those in Redis."""
+
+    @model_validator(mode="after")
+    def _check_addresses(self) -> Self:
+        host, ports = parse_bind(self.bind)
+        if len(ports) == 1 and ports[0]:
+            raise ValueError(f'each process needs a port: write bind = "{host}:7946-7999"')
+        if self.advertise and parse_member_address(self.advertise)[1]:
+            raise ValueError("each process has its own port: write advertise without one")
+        parse_seeds(self.seeds)
+        return self
+
+
+class FleetFile(Table):
+    """The content of a fleet file."""
+
+    name: Name | None = None
+    """Name of this fleet in commands; by default the host name."""
+    url: URL | None = None
+    consensus: URL | None = None
+    namespace: Namespace | None = None
+    zone: Name | None = None
+    """Default of all groups."""
+    environment: Environment = Field(default_factory=dict)
+    supervisor: SupervisorConfig | None = None
+    gossip: GossipConfig | None = None
+    groups: dict[str, GroupConfig] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_not_empty(self) -> Self:
+        if not self.groups and not self.has_supervisor:
+            raise ValueError("there is nothing to run: write [groups.<name>] with its targets")
+        return self
+
+    @property
+    def has_supervisor(self) -> bool:
+        """Whether a supervisor runs beside the groups."""
+        return self.supervisor is not None and self.supervisor.enabled
+
+
+def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
+    """Read a fleet file; `variables` are the values of ${NAME}.
+
+    Raises InvalidInput (invalid-fleet-file).
+    """
+    try:
+        text = read_text(path)
+    except ValueError as error:
+        raise _invalid(path, str(error)) from error
+    return parse_file(text, path, variables)
+
+
+def parse_file(text: str, path: Path, variables: Mapping[str, str]) -> FleetFile:
+    """Parse the text of the fleet file at `path`. Raises InvalidInput (invalid-fleet-file)."""
+    try:
+        raw = parse(text, ".toml")
+    except ValueError as error:
+        raise _invalid(path, str(error)) from error
+    _check_names(path, raw.get("groups"))
+    try:
+        return FleetFile.model_validate(raw, context={"variables": dict(variables)})
+    except ValidationError as error:
+        problems = [_sentence(one) for one in error.errors(include_url=False)]
+        raise _invalid(path, *problems) from error
+
+
+def _check_names(path: Path, groups: Any) -> None:
+    """Check the names of groups, which pydantic does not."""
+    for name in groups if isinstance(groups, dict) else ():
+        place = f"[groups.{name}]"
+        if name == SUPERVISOR:
+            raise _invalid(path, f"{place} is not a group: write [supervisor]")
+        try:
+            check_short_name("group", name)
+        except InvalidInput as error:
+            if not is_error(error, "invalid-name"):
+                raise
+            raise _invalid(path, f"{place} {error}") from error
+
+
+def _invalid(path: Path, *problems: str) -> InvalidInput:
+    shown = f" {problems[0]}" if len(problems) == 1 else "\n  " + "\n  ".join(problems)
+    return InvalidInput(
+        f"{path}:{shown}", code="invalid-fleet-file", file=str(path), problems=list(problems)
+    )
+
+
+def _sentence(error: ErrorDetails) -> str:
+    """An error of pydantic as a sentence: the place, and what to write."""
+    *tables, last = [str(word) for word in error["loc"]] or [""]
+    what = error["msg"].removeprefix("Value error, ")
+    match error["type"]:
+        case "model_type" | "dict_type":
+            return f"{_place(tables)}{last}: write a table, [{'.'.join([*tables, last])}]"
+        case "extra_forbidden":
+            return f"{_place(tables)}{unknown_key(last, _model_of(tables).model_fields)}"
+        case "missing":
+            return f'{_place(tables)}{last} is missing: write {last} = ["./workers"]'
+    if isinstance(error["input"], dict):  # a whole table, whose values may be secrets
+        return f"{_place([*tables, last])}{what}"
+    shown = "" if last in ("url", "consensus") else f" = {_shown(error['input'])}"
+    return f"{_place(tables)}{last}{shown}: {what}"
+
+
+def _place(tables: list[str]) -> str:
+    return f"[{'.'.join(tables)}] " if any(tables) else ""
+
+
+def _shown(value: Any) -> str:
+    text = str(value).lower() if isinstance(value, bool) else repr(value)
+    return text if len(text) <= SHOWN_MAX else text[: SHOWN_MAX - 3] + "..."
+
+
+def _model_of(tables: list[str]) -> type[Table]:
+    """The model of a table of the file."""
+    model: type[Table] = FleetFile
+    for word in tables:
+        if model is FleetFile and word == "groups":
+            model = _Groups
+        elif model is _Groups:
+            model = GroupConfig
+        else:
+            annotation: Any = model.model_fields[word].annotation
+            model = next(kind for kind in (annotation, *get_args(annotation)) if _is_table(kind))
+    return model
+
+
+def _is_table(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, Table)
+
+
+class _Groups(Table):
+    """The table of all groups, whose keys are the names of groups."""

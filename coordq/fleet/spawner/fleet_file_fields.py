@@ -1,0 +1,200 @@
+"""Types of the values in a fleet file, for the fields of pydantic models.
+
+Each validator says in one sentence what to write instead of a wrong value; pydantic's own messages
+are for programmers.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Final
+
+from pydantic import PlainValidator, ValidationInfo
+
+from coordq.base.config_file import VARIABLE_NAME, read_duration, substitute
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, is_whole
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidInput, is_error
+
+DAY_S: Final = 86_400.0
+NAME_MAX: Final = 40
+"""Characters in the name of a fleet, group or zone. The names of workers are longer: they add a
+number."""
+_NAMED_ELSEWHERE: Final = {
+    "COORDQ_URL": "url",
+    "COORDQ_NAMESPACE": "namespace",
+    "COORDQ_CONSENSUS": "consensus",
+}
+
+
+def check_short_name(kind: str, text: object) -> str:
+    """Return `text` if it is a valid name of a fleet, group or zone.
+
+    Raises InvalidInput (invalid-name).
+    """
+    name = check_name(kind, text)
+    if ":" in name or len(name) > NAME_MAX:
+        raise InvalidInput(
+            f"{kind} name {name!r} is not allowed: write at most {NAME_MAX} characters, no ':'.",
+            code="invalid-name",
+            kind=kind,
+            name=name,
+        )
+    return name
+
+
+def whole(low: int, high: int) -> PlainValidator:
+    """A whole number in a range."""
+
+    def read(value: Any) -> int:
+        if not is_whole(value, low, high):
+            raise ValueError(f"write a whole number from {low} to {high}")
+        return value
+
+    return PlainValidator(read)
+
+
+def number(low: float, high: float) -> PlainValidator:
+    """A number in a range."""
+
+    def read(value: Any) -> float:
+        if not is_number(value, low, high):
+            raise ValueError(f"write a number from {low:g} to {high:g}")
+        return float(value)
+
+    return PlainValidator(read)
+
+
+def duration(low_s: float, high_s: float) -> PlainValidator:
+    """A duration in a range, as seconds."""
+    expected = f'write a length of time from {low_s:g}s to {high_s:g}s, such as 90, "90s" or "5m"'
+
+    def read(value: Any) -> float:
+        found = read_duration(value)
+        if found is None or not low_s <= found <= high_s:
+            raise ValueError(expected)
+        return found
+
+    return PlainValidator(read)
+
+
+def choice(*words: str) -> PlainValidator:
+    """One of a few words."""
+
+    def read(value: Any) -> str:
+        if value not in words:
+            raise ValueError(f"write one of {', '.join(words)}{did_you_mean(value, words)}")
+        return str(value)
+
+    return PlainValidator(read)
+
+
+def _flag(value: Any) -> bool:
+    if not isinstance(value, bool):
+        raise ValueError("write true or false")  # noqa: TRY004 - pydantic collects ValueErrors
+    return value
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str) or not value.strip():
+        raise ValueError("write text in quotes")
+    return value
+
+
+def _name(value: Any) -> str:
+    try:
+        return check_short_name("name", value)
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        raise ValueError(str(error)) from error
+
+
+def _namespace(value: Any) -> str:
+    try:
+        return check_name("namespace", value)
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        raise ValueError(str(error)) from error
+
+
+def _targets(value: Any) -> tuple[str, ...]:
+    items = [value] if isinstance(value, str) else value
+    wrong = not isinstance(items, list) or not items
+    if wrong or not all(isinstance(item, str) and item.strip() for item in items):
+        raise ValueError('write a file, a folder or a module, or a list, such as ["./workers"]')
+    return tuple(items)
+
+
+def _queues(value: Any) -> tuple[tuple[str, int], ...]:
+    expected = 'write a list of queues, each perhaps with a weight, such as ["mail:3", "default"]'
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list) or not all(isinstance(item, str) for item in items):
+        raise ValueError(expected)
+    return tuple(_queue(item.strip(), expected) for item in items)
+
+
+def _queue(text: str, expected: str) -> tuple[str, int]:
+    name, colon, weight = text.rpartition(":")
+    if not colon:
+        name, weight = text, "1"
+    if not re.fullmatch(r"[1-9][0-9]{0,2}|1000", weight, re.ASCII):
+        raise ValueError(f"the weight in {text!r} is not from 1 to 1000; {expected}")
+    try:
+        return check_name("queue", name), int(weight)
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        raise ValueError(f"{error} Or {expected}") from error
+
+
+def _pairs(value: Any) -> dict[str, str]:
+    if not isinstance(value, dict):
+        raise ValueError('write a table, such as { gpu = "yes" }')  # noqa: TRY004 - see _flag
+    return {str(name): _plain(name, item) for name, item in value.items()}
+
+
+def _plain(name: str, value: Any) -> str:
+    """Text, or a number as text. Booleans are refused: programs spell them differently."""
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise ValueError(f"{name}: write text in quotes")  # noqa: TRY004 - see _flag
+    return str(value)
+
+
+def _environment(value: Any, info: ValidationInfo) -> dict[str, str]:
+    pairs = _pairs(value)
+    for name in pairs:
+        if VARIABLE_NAME.match(name) is None:
+            raise ValueError(f"{name!r} cannot name a variable: use letters, digits and '_'")
+        if name in _NAMED_ELSEWHERE:
+            key = _NAMED_ELSEWHERE[name]
+            raise ValueError(f"{name} cannot be set here: write {key} = ... at the top")
+    return {name: _filled(text, info) for name, text in pairs.items()}
+
+
+def _url(value: Any, info: ValidationInfo) -> str:
+    return _filled(_text(value), info)
+
+
+def _filled(text: str, info: ValidationInfo) -> str:
+    """`text` with `${NAME}` replaced from the environment of this process."""
+    known: dict[str, str] = (info.context or {}).get("variables", {})
+    try:
+        return substitute(text, known)
+    except KeyError as error:
+        name = error.args[0]
+        raise ValueError(f"${{{name}}}: there is no such variable here; set {name}") from error
+
+
+Flag = Annotated[bool, PlainValidator(_flag)]
+Text = Annotated[str, PlainValidator(_text)]
+FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(value), info))]
+Name = Annotated[str, PlainValidator(_name)]
+Namespace = Annotated[str, PlainValidator(_namespace)]
+URL = Annotated[str, PlainValidator(_url)]
+Targets = Annotated[tuple[str, ...], PlainValidator(_targets)]
+Queues = Annotated[tuple[tuple[str, int], ...], PlainValidator(_queues)]
+Pairs = Annotated[dict[str, str], PlainValidator(_pairs)]
+Environment = Annotated[dict[str, str], PlainValidator(_environment)]

@@ -1,0 +1,196 @@
+"""Turns the groups of a fleet file into command lines and all else that starts their processes."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from coordq.base import settings
+from coordq.fleet.spawner.autoscaler import ScalingRule
+from coordq.fleet.spawner.fleet_file import (
+    SUPERVISOR,
+    FleetFile,
+    GroupConfig,
+    RestartConfig,
+    SupervisorConfig,
+)
+from coordq.fleet.spawner.worker_group import RestartPolicy
+from coordq.work.process.logs import Format
+
+SUPERVISOR_END_S: Final = 5.0
+"""A supervisor has no tasks to finish, it only hands over."""
+SUPERVISOR_START_S: Final = 60.0
+_OURS: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
+"""Prefixes of variables that set options of commands: those of the spawner are not handed on."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetSettings:
+    """What all groups of a fleet share."""
+
+    fleet: str
+    """The fleet's name."""
+    folder: Path
+    """The folder of the fleet file; targets are relative to it."""
+    url: str | None = None
+    namespace: str | None = None
+    log_format: Format = "text"
+    log_level: str = "info"
+    consensus: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchSpec:
+    """How the processes of one group are started. Times are seconds."""
+
+    group: str
+    name: str
+    """The beginning of its workers' names; their number follows."""
+    command: tuple[str, ...]
+    """The command line up to the options `--name` and `--spawner-fds`."""
+    command_tail: tuple[str, ...]
+    """The rest of it."""
+    environment: dict[str, str]
+    folder: Path
+    size: int
+    """How many are started at first."""
+    restart_policy: RestartPolicy
+    drain_s: float
+    """How long a process may take to finish its tasks and exit."""
+    start_s: float
+    """How long it may take until it serves."""
+    is_supervisor: bool = False
+    exclusive: bool = False
+    """Two of them cannot run side by side, because they would use the same port."""
+    scaling_rule: ScalingRule | None = None
+    """How it scales by itself; None if it does not."""
+    queues: tuple[str, ...] = ()
+    processes: int = 1
+    nice: int = 0
+
+
+def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
+    """One for each group; the supervisor's is the last."""
+    found = [_of_group(name, group, fleet, shared) for name, group in fleet.groups.items()]
+    if fleet.supervisor is not None and fleet.supervisor.enabled:
+        found.append(_of_supervisor(fleet.supervisor, fleet, shared))
+    return found
+
+
+def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
+    options = [
+        *_flag("processes", group.processes),
+        *_flag("concurrency", group.concurrency),
+        *_flag("threads", group.threads),
+        *_flag("queues", ",".join(f"{queue}:{weight}" for queue, weight in group.queues)),
+        *_flag("zone", group.zone or fleet.zone),
+        *_gossip_flags(fleet),
+        *_flag("heartbeat-interval", group.heartbeat_interval),
+        *_flag("lease", group.lease),
+        *_flag("max-tasks-per-child", group.limits.max_tasks_per_child),
+        *_flag("max-rss", group.limits.max_rss),
+        *_flag("drain-timeout", group.limits.drain_timeout),
+        *_flag("stall-after", group.stall.after),
+        *_flag("stall-policy", group.stall.policy),
+        *(word for key, value in group.labels.items() for word in _flag("label", f"{key}={value}")),
+    ]
+    return LaunchSpec(
+        group=name,
+        name=f"{shared.fleet}.{name}",
+        command=_command("worker", options, shared),
+        command_tail=("--", *group.targets),
+        environment=_environment(shared, fleet.environment, group.environment),
+        folder=shared.folder,
+        size=group.min_workers,
+        restart_policy=_restart_policy(group.restart),
+        drain_s=group.limits.drain_timeout,
+        start_s=group.start_timeout,
+        scaling_rule=_scaling_rule(group),
+        queues=tuple(queue for queue, _ in group.queues),
+        processes=group.processes,
+        nice=group.limits.nice,
+    )
+
+
+def _of_supervisor(chosen: SupervisorConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
+    options = [
+        *_flag("zone", chosen.zone or fleet.zone),
+        *_flag("leader-lease", chosen.lease),
+        *_flag("on-minority", chosen.on_minority),
+        *_flag("audit-every", chosen.audit_every),
+        *_flag("dead-retention", chosen.dead_retention),
+        *_flag("event-retention", chosen.event_retention),
+        *_flag("stuck-after", chosen.stuck_after),
+        *_gossip_flags(fleet),
+        *_flag("health-port", chosen.health_port),
+        *_flag("health-host", chosen.health_host),
+    ]
+    return LaunchSpec(
+        group=SUPERVISOR,
+        name=f"{shared.fleet}.{SUPERVISOR}",
+        command=_command("supervisor", options, shared),
+        command_tail=(),
+        environment=_environment(shared, fleet.environment, chosen.environment),
+        folder=shared.folder,
+        size=1,
+        restart_policy=_restart_policy(chosen.restart),
+        drain_s=SUPERVISOR_END_S,
+        start_s=SUPERVISOR_START_S,
+        is_supervisor=True,
+        exclusive=bool(chosen.health_port),
+    )
+
+
+def _gossip_flags(fleet: FleetFile) -> tuple[str, ...]:
+    if fleet.gossip is None:
+        return ()
+    return (
+        *_flag("gossip", fleet.gossip.bind),
+        *_flag("gossip-advertise", fleet.gossip.advertise),
+        *_flag("gossip-seeds", fleet.gossip.seeds),
+    )
+
+
+def _flag(name: str, value: float | str | None) -> tuple[str, ...]:
+    """An option as two words, or none if it is not set."""
+    if value is None or value == "":
+        return ()
+    return f"--{name}", value if isinstance(value, str) else f"{value:.15g}"
+
+
+def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
+    logs = ("--log-format", shared.log_format, "--log-level", shared.log_level)
+    return (sys.executable, "-P", "-m", "coordq", subcommand, *options, *logs)
+
+
+def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str, str]:
+    """Our environment and the file's values. The URL goes here: anybody can read command lines."""
+    inherited = settings.environment()
+    values = {key: value for key, value in inherited.items() if not key.startswith(_OURS)}
+    values.setdefault("PYTHONUNBUFFERED", "1")  # or output would arrive only with a full buffer
+    for pairs in overrides:
+        values |= pairs
+    if shared.url:
+        values["COORDQ_URL"] = shared.url
+    if shared.consensus:
+        values["COORDQ_CONSENSUS"] = shared.consensus
+    if shared.namespace:
+        values["COORDQ_NAMESPACE"] = shared.namespace
+    return values
+
+
+def _restart_policy(restart: RestartConfig) -> RestartPolicy:
+    return RestartPolicy(
+        restart.max_restarts, restart.window, restart.initial_delay, restart.max_delay
+    )
+
+
+def _scaling_rule(group: GroupConfig) -> ScalingRule | None:
+    if group.max is None:
+        return None
+    chosen = group.autoscale
+    return ScalingRule(
+        group.min_workers, group.max, chosen.scale_up_age, chosen.utilisation, chosen.cooldown
+    )

@@ -1,0 +1,56 @@
+"""Runs the leader's timed work while no supervisor leads, so that groups scale up from zero."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from coordq.base import clock
+from coordq.fleet.supervisor.calls import get_leader
+from coordq.fleet.supervisor.election_mode import get_binding
+from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
+from coordq.fleet.supervisor.services.due_tasks import LIMIT, Promoter
+from coordq.fleet.supervisor.services.scheduler import Scheduler
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+
+CHECK_S: Final = 1.0
+GRACE_S: Final = 3.0
+"""A shard that has not answered for so long was away. Its workers then get as long to send a
+heartbeat, before their leases are taken back."""
+
+
+class LeaderFallback(ShardService):
+    """Promotes tasks, takes back expired claims and fires schedules.
+
+    It needs no election and writes without an epoch: these scripts are safe for many callers.
+    With a consensus store it waits while no majority of the voters is known to answer, because
+    the other side of a partition may have a leader that fires the same schedules.
+    """
+
+    name: ClassVar[str] = "leader-fallback"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._promoter, self._scheduler = Promoter(), Scheduler()
+        self._answered_s: dict[int, tuple[float, float]] = {}
+        """By shard: since when it answers without a gap, and when it last did."""
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Handles what is due on a shard; returns the seconds until the next check."""
+        if (await term.run(get_leader())).leader is not None:
+            return CHECK_S
+        binding = await term.run(get_binding(shard))
+        if binding.store_id and not binding.has_majority:
+            return CHECK_S
+        due_in_s = await self._promoter.run_on_shard(term, shard)
+        if self._reachable_for_s(shard) >= GRACE_S:
+            await term.run(reclaim_expired(shard, limit=LIMIT))
+        pause_s = await self._scheduler.run_on_shard(term, shard)
+        return pause_s if due_in_s else 0.0
+
+    def _reachable_for_s(self, shard: int) -> float:
+        now_s = clock.monotonic()
+        since_s, last_s = self._answered_s.get(shard, (now_s, now_s))
+        if now_s - last_s > GRACE_S:
+            since_s = now_s
+        self._answered_s[shard] = since_s, now_s
+        return now_s - since_s

@@ -1,0 +1,271 @@
+"""One worker or supervisor as its spawner sees it: a process tree in a session of its own.
+
+Copies the output of a process to stderr, line by line, each marked with its origin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.base.terminal import printable_json, write_lines
+from coordq.fleet.spawner.launch_spec import LaunchSpec
+from coordq.work.process.logs import Format
+from coordq.work.process.shutdown import STOP_S
+from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.worker.child_process import wait_for_exit
+
+ORPHANS_S: Final = 2.0
+"""Children whose parent has died have released their claims, and exited, by then."""
+KILLED_S: Final = 1.0
+"""How long the kernel may take to remove killed processes."""
+LATE_S: Final = 5.0
+"""A process that should have exited so long ago is killed."""
+POLL_S: Final = 0.02
+
+
+class ProcessPhase(StrEnum):
+    """The phases of a process."""
+
+    STARTING = "starting"
+    SERVING = "serving"
+    DRAINING = "draining"
+
+
+class ManagedProcess:
+    """A running process tree. `start` makes one; `wait` must be awaited once."""
+
+    def __init__(self, spec: LaunchSpec, number: int, process: subprocess.Popen[bytes]) -> None:
+        self._spec = spec
+        self._process = process
+        self._lifeline: int
+        """Our end of a pipe; the process notices when it is closed, see `SpawnerLink`."""
+        self._log_relay: LogRelay
+        self._killer: asyncio.TimerHandle | None = None
+        self.number = number
+        """Its number in the group."""
+        self.phase = ProcessPhase.STARTING
+        self.since_ms = clock.redis_now_ms()
+        """When its phase began."""
+        self.worker = ""
+        """Its name in the registry of workers; empty until it was seen there."""
+        self.trial = False
+        """It replaces another process of its number, once it serves."""
+        self.killed = False
+        """The spawner killed it, so its tasks are not to blame."""
+
+    @classmethod
+    def start(cls, spec: LaunchSpec, number: int, *, form: Format) -> ManagedProcess:
+        """Start the process. Raises OSError."""
+        link, lifeline = os.pipe()
+        reading, writing = os.pipe()
+        command = [*spec.command, "--name", f"{spec.name}.{number}"]
+        try:
+            process = subprocess.Popen(
+                [*command, "--spawner-fds", f"{link},{reading}", *spec.command_tail],
+                env=spec.environment,
+                cwd=spec.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=writing,
+                stderr=writing,
+                pass_fds=(link, reading),
+                start_new_session=True,
+            )
+        except BaseException:
+            os.close(lifeline)
+            os.close(reading)
+            raise
+        finally:
+            os.close(link)
+            os.close(writing)
+        managed = cls(spec, number, process)
+        managed._lifeline = lifeline
+        managed._log_relay = LogRelay(reading, mark=f"{spec.group}.{number}", form=form)
+        managed._set_priority()
+        return managed
+
+    def _set_priority(self) -> None:
+        """Set its `nice` value at once, while it has one thread; later ones inherit it."""
+        if self._spec.nice:
+            with suppress(OSError):
+                os.setpriority(os.PRIO_PROCESS, self.pid, self._spec.nice)
+
+    @property
+    def pid(self) -> int:
+        """The id of its first process."""
+        return self._process.pid
+
+    @property
+    def draining(self) -> bool:
+        """Whether it was told to exit."""
+        return self.phase is ProcessPhase.DRAINING
+
+    @property
+    def shown(self) -> str:
+        """Its name in logs and events."""
+        return self.worker or f"{self._spec.name}.{self.number}.{self.pid}"
+
+    def has_name(self, name: str) -> bool:
+        """Whether `name` is its name among workers or supervisors."""
+        return name.startswith(f"{self._spec.name}.{self.number}.{self.pid}-")
+
+    def update(self, view: WorkerView) -> None:
+        """Take over what the registry of workers says of it."""
+        self.worker = view.name
+        children = view.info.get("children") or []
+        ready = [child for child in children if child.get("state") != "starting"]
+        if view.info.get("agents") and len(ready) >= self._spec.processes:
+            self.mark_serving(view.name)
+
+    def mark_serving(self, name: str) -> None:
+        """Note that it serves, under this name."""
+        self.worker = name
+        if self.phase is ProcessPhase.STARTING:
+            self._enter(ProcessPhase.SERVING)
+
+    def _enter(self, phase: ProcessPhase) -> None:
+        self.phase = phase
+        self.since_ms = clock.redis_now_ms()
+
+    # -- end -----------------------------------------------------------------------------------
+
+    def drain(self) -> None:
+        """Tell it to finish its tasks and exit. It is killed if it does not in time."""
+        if self.draining:
+            return
+        self._enter(ProcessPhase.DRAINING)
+        self._signal(signal.SIGTERM)
+        limit_s = self._spec.drain_s + STOP_S + LATE_S
+        self._killer = asyncio.get_running_loop().call_later(limit_s, self.kill)
+
+    def stop(self) -> None:
+        """Tell it to give its tasks back and exit now, by a second signal."""
+        self.drain()
+        self._signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill all of its processes."""
+        self.killed = True
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signal.SIGKILL)
+
+    def _signal(self, number: int) -> None:
+        with suppress(ProcessLookupError):
+            self._process.send_signal(number)
+
+    async def wait(self) -> int:
+        """Wait until the whole tree has exited; returns the exit code of its first process."""
+        code = await wait_for_exit(self._process)
+        if self._killer is not None:
+            self._killer.cancel()
+        await self._kill_rest()
+        self._log_relay.close()
+        os.close(self._lifeline)
+        return code
+
+    async def _kill_rest(self) -> None:
+        """Wait for the children, which may outlive their parent, and kill those that stay."""
+        for wait_s in (ORPHANS_S, KILLED_S):
+            deadline = clock.monotonic() + wait_s
+            while clock.monotonic() < deadline:
+                if not _group_exists(self.pid):
+                    return
+                await asyncio.sleep(POLL_S)
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def status(self) -> dict[str, Any]:
+        """Its part of the fleet's status."""
+        return {
+            "worker": self.shown,
+            "pid": self.pid,
+            "state": str(self.phase),
+            "since_ms": self.since_ms,
+        }
+
+
+def _group_exists(group: int) -> bool:
+    """Whether a process group has members. Collects those that are dead and our children.
+
+    In a container whose first process we are, orphans become our children.
+    """
+    with suppress(ChildProcessError):
+        while os.waitpid(-group, os.WNOHANG)[0]:
+            pass
+    try:
+        os.killpg(group, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        return True
+    return True
+
+
+READ_MAX: Final = 65_536
+LINE_MAX: Final = 65_536
+"""A longer line is passed on in pieces."""
+
+
+class LogRelay:
+    """Copies from a pipe to our stderr. It takes over the file descriptor."""
+
+    def __init__(self, fd: int, *, mark: str, form: Format) -> None:
+        self._fd = fd
+        self._mark = mark
+        self._form = form
+        self._incomplete = b""
+        os.set_blocking(fd, False)
+        asyncio.get_running_loop().add_reader(fd, self._on_readable)
+
+    def _on_readable(self) -> None:
+        try:
+            if not self._read():
+                asyncio.get_running_loop().remove_reader(self._fd)
+        except BlockingIOError:
+            return  # a false alarm of the event loop
+
+    def _read(self) -> bool:
+        """Copy what is there; false when all writers have closed. Raises BlockingIOError."""
+        found = os.read(self._fd, READ_MAX)
+        *lines, self._incomplete = (self._incomplete + found).split(b"\n")
+        if len(self._incomplete) > LINE_MAX:
+            lines, self._incomplete = [*lines, self._incomplete], b""
+        if lines:
+            _write([self._marked(line) for line in lines])
+        return bool(found)
+
+    def _marked(self, line: bytes) -> str:
+        """The line as it is shown; among JSON objects a plain line becomes one as well."""
+        text = line.decode(errors="backslashreplace")
+        if self._form == "text":
+            return f"{self._mark} | {text}"
+        entry = {"worker": self._mark, "message": text}
+        if text.startswith("{"):
+            with suppress(ValueError, RecursionError):
+                return printable_json(json.dumps(read_json(text), ensure_ascii=False))
+        return printable_json(json.dumps(entry, ensure_ascii=False))
+
+    def close(self) -> None:
+        """Copy the rest, and close the pipe."""
+        asyncio.get_running_loop().remove_reader(self._fd)
+        with suppress(BlockingIOError):
+            while self._read():
+                pass
+        if self._incomplete:
+            _write([self._marked(self._incomplete)])
+        os.close(self._fd)
+
+
+def _write(lines: list[str]) -> None:
+    """Write to stderr, unless it is closed: that is no reason to stop."""
+    with suppress(OSError, ValueError):
+        write_lines(lines, sys.stderr)

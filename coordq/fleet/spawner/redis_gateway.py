@@ -1,0 +1,176 @@
+"""The calls that a spawner makes to Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import Conflict, CoordqError
+from coordq.fleet.supervisor.calls import get_leader
+from coordq.fleet.supervisor.membership.member_list import forget_worker
+from coordq.fleet.supervisor.spawner_registry import (
+    TTL_MS,
+    Facts,
+    register_spawner,
+    unregister_spawner,
+)
+from coordq.work.process.redis_outages import OutageLog, call_until_answered, last_call
+from coordq.work.tasks.calls.heartbeat import release_worker_claims
+from coordq.work.tasks.events.model import add_event
+from coordq.work.tasks.queues import calls
+from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.worker.remote_commands import reply_to_command
+
+BEAT_S: Final = 2.0
+RETRY_S: Final = 0.5
+
+_log = logging.getLogger("coordq.spawner")
+
+
+class RedisGateway:
+    """The connection of one spawner to Redis. info: returns the spawner's status."""
+
+    def __init__(
+        self, engine: AsyncEngine, *, name: str, instance: str, info: Callable[[], Facts]
+    ) -> None:
+        self._engine = engine
+        self._name = name
+        self._instance = instance
+        self._info = info
+        self._renew_now = asyncio.Event()
+        self._outage = OutageLog(_log, meanwhile="workers go on")
+        self.background = BackgroundTasks()
+        """For calls that nobody waits for."""
+
+    # -- the spawner's own entry ---------------------------------------------------------------
+
+    async def register(self) -> None:
+        """Register the spawner. Raises Conflict if another one of this name is running."""
+        predecessor, waited_s = "", 0.0
+        while (holder := await self._engine.run(self._register_call(predecessor))) is not None:
+            if _is_dead(holder):
+                predecessor = str(holder.get("instance", ""))
+            elif _is_here(holder) or waited_s * 1000 > TTL_MS:
+                where = f"on {holder.get('host')}, pid {holder.get('pid')}"
+                raise Conflict(
+                    f"A fleet called {self._name!r} runs already, {where}. End it with "
+                    f"coordq fleet down --name {self._name}, or give this one another --name.",
+                    fleet=self._name,
+                )
+            else:
+                if not waited_s:
+                    _log.info("waiting: the name was in use on %s a moment ago", holder.get("host"))
+                await asyncio.sleep(RETRY_S)
+                waited_s += RETRY_S
+
+    def _register_call(self, predecessor: str = "") -> Any:
+        return register_spawner(
+            self._name, self._info(), instance=self._instance, replaced_instance=predecessor
+        )
+
+    async def keep_registered(self) -> None:
+        """Renew the entry for ever, and at once when the status has changed."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BEAT_S * random.uniform(0.9, 1.1)):
+                    await self._renew_now.wait()
+            self._renew_now.clear()
+            try:
+                holder = await self._engine.run(self._register_call())
+            except CoordqError as error:
+                self._outage.failed(error)
+                await asyncio.sleep(RETRY_S)
+                continue
+            self._outage.answered()
+            if holder is not None:
+                _log.error("another spawner took the name, on %s: end one", holder.get("host"))
+
+    def renew_soon(self) -> None:
+        """Renew the entry now, because the status has changed."""
+        self._renew_now.set()
+
+    async def unregister(self) -> None:
+        """Remove the entry, if Redis answers."""
+        call = self._engine.run(unregister_spawner(self._name, instance=self._instance))
+        await last_call(call, "the spawner could not be unregistered", log=_log)
+
+    # -- reading -------------------------------------------------------------------------------
+
+    async def read_stats(self) -> NamespaceStats | None:
+        """The queues and workers; None if Redis does not answer."""
+        try:
+            parts = [
+                await self._engine.run(calls.get_namespace_stats(shard, skip_unreadable=True))
+                for shard in range(self._engine.shards)
+            ]
+        except CoordqError as error:
+            self._outage.failed(error)
+            return None
+        return calls.merge_stats(parts)
+
+    async def supervisors(self) -> list[str]:
+        """The names of the supervisors that have campaigned lately."""
+        with suppress(CoordqError):
+            return [one.name for one in (await self._engine.run(get_leader())).supervisors]
+        return []
+
+    # -- writing -------------------------------------------------------------------------------
+
+    def record_event(self, subject: str, kind: str, detail: str) -> None:
+        """Record an event, as soon as Redis answers."""
+        call = add_event(0, subject, kind, detail)
+        self.background.start(call_until_answered(self._engine, call, log=_log))
+
+    async def release_worker_claims(self, worker: str, *, reason: str) -> int:
+        """Release all claims of a worker whose processes have exited; returns how many."""
+        total = 0
+        for shard in range(self._engine.shards):
+            cursor: int | None = 0
+            while cursor is not None:
+                call = release_worker_claims(shard, worker, cursor=cursor, reason=reason)
+                page = await call_until_answered(self._engine, call, log=_log)
+                total += 0 if page is None else page.count
+                cursor = page.cursor if page is not None and page.cursor else None
+            # the worker is known to be dead: the failure detector must not count it as silent
+            await call_until_answered(self._engine, forget_worker(shard, worker, 0), log=_log)
+        return total
+
+    async def answer(self, command_id: str, message: Facts) -> None:
+        """Answer a command. Not repeated, since nobody may be waiting for it."""
+        try:
+            if message.get("say") == "done":  # the status must be new when the command returns
+                await self._engine.run(self._register_call())
+            await self._engine.run(reply_to_command(command_id, message))
+        except CoordqError as error:
+            self._outage.failed(error)
+
+
+def _is_here(holder: Facts) -> bool:
+    return bool(holder.get("host") == os.uname().nodename)
+
+
+def _is_dead(holder: Facts) -> bool:
+    """Whether a spawner ran on this machine and has died.
+
+    If it has our own pid, it was our predecessor in a container that was restarted: host name and
+    pids are the same again.
+    """
+    pid = holder.get("pid")
+    if not _is_here(holder) or not isinstance(pid, int):
+        return False
+    if pid == os.getpid():
+        return True
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    except PermissionError:
+        return False
+    return False

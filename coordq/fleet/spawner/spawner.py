@@ -1,0 +1,252 @@
+"""Runs a fleet on one machine: starts its groups, restarts what exits, takes commands, shuts down.
+
+Workers talk to Redis, not to the spawner. When it dies they finish their tasks and exit.
+
+Runs a fleet: `run_fleet(fleet, shared)` returns the exit code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import secrets
+import socket
+from typing import Final
+
+from coordq.base import clock, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.errors import InvalidInput
+from coordq.fleet.spawner.change_notifier import ChangeNotifier
+from coordq.fleet.spawner.commands import CommandHandler
+from coordq.fleet.spawner.fleet_file import FleetFile
+from coordq.fleet.spawner.fleet_file_fields import NAME_MAX
+from coordq.fleet.spawner.launch_spec import FleetSettings, LaunchSpec, launch_specs
+from coordq.fleet.spawner.leader_fallback import LeaderFallback
+from coordq.fleet.spawner.managed_process import LATE_S
+from coordq.fleet.spawner.redis_gateway import RedisGateway
+from coordq.fleet.spawner.worker_group import WorkerGroup
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.spawner_registry import Facts, inbox_name
+from coordq.work.process import logs
+from coordq.work.process.main_process import run_main
+from coordq.work.process.shutdown import STOP_S, Shutdown, ShutdownStage
+from coordq.work.worker import remote_commands
+
+REDIS_TIMEOUT_S: Final = 1.0
+CHECK_S: Final = 2.0
+STARTING_CHECK_S: Final = 0.2
+"""How often to check while a process is starting."""
+LAST_CALLS_S: Final = 3.0
+
+_log = logging.getLogger("coordq.spawner")
+
+
+class Spawner:
+    """The spawner of one fleet, from its first worker to its exit code."""
+
+    def __init__(self, shared: FleetSettings, specs: list[LaunchSpec]) -> None:
+        self._shared = shared
+        self._specs = specs
+        self._started_ms = clock.now_ms()
+        self._instance = secrets.token_hex(8)
+        self._changes = ChangeNotifier()
+        self._failed = False
+        self._loops = BackgroundTasks(self._on_failure)
+        drain_s = max(spec.drain_s for spec in specs) + STOP_S + LATE_S
+        self._shutdown = Shutdown(drain_timeout_s=drain_s, on_stage=self._enter_stage)
+        self._redis: RedisGateway
+        self._commands: CommandHandler
+        self._groups: dict[str, WorkerGroup] = {}
+
+    async def run(self) -> int:
+        """Keep the fleet running until told to end; returns the exit code."""
+        shared = self._shared
+        engine = await open_async_engine(
+            shared.url, namespace=shared.namespace, name=f"coordq:fleet.{shared.fleet}"
+        )
+        engine.redis_timeout_s = REDIS_TIMEOUT_S
+        async with engine:
+            return await self._run(engine)
+
+    async def _run(self, engine: AsyncEngine) -> int:
+        name = self._shared.fleet
+        self._redis = RedisGateway(engine, name=name, instance=self._instance, info=self._info)
+        for spec in self._specs:
+            form = self._shared.log_format
+            group = WorkerGroup(spec, redis=self._redis, changes=self._changes, form=form)
+            self._groups[group.name] = group
+        await self._redis.register()
+        if self._shared.consensus:
+            guard = features.load_part("majority_guard")(engine, self._shared.consensus, name=name)
+            self._loops.start(guard.run())
+        self._commands = CommandHandler(
+            self._groups, redis=self._redis, changes=self._changes, end=self._end
+        )
+        self._shutdown.watch_signals()
+        self._loops.start(self._redis.keep_registered())
+        self._loops.start(self._publish_changes())
+        self._loops.keep_running(self._watch)
+        self._loops.start(
+            remote_commands.listen(engine, 0, worker=inbox_name(name), handle=self._commands.handle)
+        )
+        names = ", ".join(f"{group.name} ({group.spec.size})" for group in self._groups.values())
+        _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
+        for group in self._groups.values():
+            group.resize(group.spec.size)
+            self._loops.keep_running(group.store_schedules)
+        leader_fallback = LeaderFallback()
+        leader_fallback.start(LeadershipTerm(engine, name=name, epoch=0))
+        await self._changes.wait_until(self._is_finished)
+        await leader_fallback.stop()
+        return await self._close()
+
+    def _on_failure(self, error: BaseException) -> None:
+        """End the fleet in good order when one of the loops fails, rather than go on without it."""
+        _log.critical("the spawner failed", exc_info=error)
+        self._failed = True
+        self._shutdown.advance(ShutdownStage.DRAINING, "the spawner failed")
+
+    # -- loops ---------------------------------------------------------------------------------
+
+    async def _publish_changes(self) -> None:
+        """Publish a changed status at once; several changes at a time count as one."""
+        published = self._info()
+        while True:
+            await self._changes.wait()
+            if (now := self._info()) != published:
+                published = now
+                self._redis.renew_soon()
+
+    async def _watch(self) -> None:
+        """See which processes serve, and let groups scale."""
+        while True:
+            groups = list(self._groups.values())
+            starting = {group.spec.is_supervisor for group in groups if group.has_starting}
+            scales = any(group.spec.scaling_rule for group in groups)
+            stats = await self._redis.read_stats() if False in starting or scales else None
+            if stats is not None:
+                for group in groups:
+                    group.update(stats)
+                    if self._shutdown.stage is ShutdownStage.RUNNING:
+                        group.scale(stats)
+            if True in starting:
+                names = await self._redis.supervisors()
+                for group in groups:
+                    group.update_supervisors(names)
+            await self._pause(soon=bool(starting))
+
+    async def _pause(self, *, soon: bool) -> None:
+        """Wait for the next check; it comes at once when a process is started."""
+        if soon:
+            await asyncio.sleep(STARTING_CHECK_S)
+            return
+        groups = self._groups.values()
+        await self._changes.wait_until(
+            lambda: any(group.has_starting for group in groups), timeout_s=self._check_s()
+        )
+
+    def _check_s(self) -> float:
+        """As often as the quickest scaling rule needs, within limits: a check costs Redis a bit."""
+        rules = [group.spec.scaling_rule for group in self._groups.values()]
+        ages_s = [rule.scale_up_age_s / 2 for rule in rules if rule is not None]
+        return max(STARTING_CHECK_S, min([CHECK_S, *ages_s]))
+
+    # -- end -----------------------------------------------------------------------------------
+
+    def _end(self, why: str) -> None:
+        self._shutdown.advance(ShutdownStage.DRAINING, why)
+
+    def _enter_stage(self, stage: ShutdownStage) -> None:
+        self._commands.close()
+        for group in self._groups.values():
+            watches = group.spec.is_supervisor
+            if stage is not ShutdownStage.DRAINING or not watches:  # the supervisor ends last
+                group.resize(0)
+            for process in group.processes:
+                if stage is ShutdownStage.STOPPING and not watches:
+                    process.stop()
+                elif stage is ShutdownStage.KILLED:
+                    process.kill()
+        self._changes.notify()
+
+    def _is_finished(self) -> bool:
+        """Whether all processes have exited.
+
+        Called after every change, so it also ends the fleet if nothing can run, and the supervisor
+        after the workers.
+        """
+        workers = [group for group in self._groups.values() if not group.spec.is_supervisor]
+        supervisors = [group for group in self._groups.values() if group.spec.is_supervisor]
+        if self._shutdown.stage is ShutdownStage.RUNNING:
+            needed = workers or supervisors
+            if all(group.has_failed or not group.wanted for group in needed) and any(
+                group.has_failed for group in needed
+            ):
+                self._end("nothing is left that could run")
+            return False
+        if any(group.processes for group in workers):
+            return False
+        for group in supervisors:
+            if group.wanted:
+                group.resize(0)
+        return not any(group.processes for group in supervisors)
+
+    async def _close(self) -> int:
+        await self._redis.background.wait(LAST_CALLS_S)
+        await self._loops.close()
+        await self._redis.unregister()
+        broken = self._failed or any(group.gave_up for group in self._groups.values())
+        _log.info("ended")
+        return 1 if broken or self._shutdown.stage is ShutdownStage.KILLED else 0
+
+    def _info(self) -> Facts:
+        """The spawner's entry in the registry of fleets."""
+        stage = self._shutdown.stage
+        return {
+            "name": self._shared.fleet,
+            "instance": self._instance,
+            "host": os.uname().nodename,
+            "pid": os.getpid(),
+            "state": stage.name.lower(),
+            "started_ms": self._started_ms,
+            "groups": [group.status() for group in self._groups.values()],
+        }
+
+
+def host_name() -> str:
+    """The name of a fleet without one: this machine's."""
+    return re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname()).lstrip(".-")[:NAME_MAX] or "fleet"
+
+
+def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
+    """Run a fleet until it is told to end; returns the process's exit code.
+
+    0: it ended in good order. 1: a group gave up, or processes had to be killed. Raises Conflict if
+    a fleet of this name is running, InvalidInput (invalid-fleet-file) for targets that do not
+    exist, and the errors of opening the engine (RedisUnreachable, ...). Must be called from the
+    main thread, for the signals.
+    """
+    check_targets(fleet, shared)
+    os.chdir(shared.folder)  # so that embedded://data is the same place for all workers
+    logs.configure(
+        shared.fleet, form=shared.log_format, level=shared.log_level, everything=False, role="fleet"
+    )
+    return run_main(Spawner(shared, launch_specs(fleet, shared)).run())
+
+
+def check_targets(fleet: FleetFile, shared: FleetSettings) -> None:
+    """Raise InvalidInput (invalid-fleet-file) if a target is a path that does not exist."""
+    for name, group in fleet.groups.items():
+        for target in group.targets:
+            path = target.partition(":")[0]
+            if ("/" in path or path.endswith(".py")) and not (shared.folder / path).exists():
+                raise InvalidInput(
+                    f"[groups.{name}] targets = {target!r}: there is no such file or folder in "
+                    f"{shared.folder}. Paths are relative to the fleet file.",
+                    code="invalid-fleet-file",
+                    group=name,
+                    target=target,
+                )

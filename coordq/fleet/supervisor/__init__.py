@@ -1,0 +1,1 @@
+"""Supervisors: the election of a leader, its services, and `client.fleet`."""

@@ -1,0 +1,53 @@
+# Generated from ../fleet_settings.py by scripts/generate_sync_client.py: do not edit.
+"""Changes topology and fleet size: through the consensus store, or in lease mode with a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar
+
+from coordq.engine.call import Call
+from coordq.engine.replication import replicated
+from coordq.engine.sync_engine import Engine
+from coordq.errors import NotReplicated
+from coordq.fleet.supervisor.election_mode import get_binding
+from coordq.fleet.supervisor.membership.member_list import set_fleet_policy
+from coordq.fleet.supervisor.stored_settings import StoredSettings
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus._sync.fleet_store import FleetStore
+
+T = TypeVar("T")
+
+
+def write_in_lease_mode(
+    engine: Engine, call: Call[T], is_done: Callable[[T], bool] = lambda _: True
+) -> T:
+    """Runs a call; where Redis has a replica, with durability="replica".
+
+    is_done: false for a result that is a refusal.
+    Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
+    """
+
+    def check(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
+        if is_done(result) and not is_confirmed:
+            raise NotReplicated(
+                "The change is on the primary, but no replica has confirmed it, so a failover may "
+                "lose it. Check the replicas, and repeat it.",
+                ids=[],
+            )
+        return result
+
+    binding = engine.run(get_binding(call.shard))
+    return engine.run(replicated(call, check) if binding.has_replicas else call)
+
+
+def set_expected_size(engine: Engine, store: FleetStore | None, size: int) -> None:
+    """Sets how many workers the fleet has; 0: count them."""
+
+    def edit(settings: StoredSettings) -> StoredSettings:
+        return replace(settings, expected_size=size)
+
+    if store is None or not store.change(edit):
+        write_in_lease_mode(engine, set_fleet_policy("expect", size))

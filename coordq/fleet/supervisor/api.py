@@ -1,0 +1,192 @@
+"""`client.fleet`: the workers of a namespace, their leader, and whether they may work."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Self
+
+from coordq.base import features
+from coordq.base.durations import format_duration
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_whole
+from coordq.base.wording import join_names
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidOption, NotFound, Refused
+from coordq.fleet.supervisor import fleet_settings, spawner_registry
+from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
+from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
+from coordq.fleet.supervisor.membership import member_list
+from coordq.fleet.supervisor.membership import status as membership_status
+from coordq.fleet.supervisor.membership.phi_accrual import SUSPECT_BEATS
+from coordq.fleet.supervisor.membership.status import FleetStatus
+from coordq.fleet.supervisor.spawner_registry import list_spawners
+from coordq.work.tasks.calls import read_only as fleet_read_only
+from coordq.work.tasks.calls.heartbeat import release_worker_claims
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.coordination.consensus.fleet_store import FleetStore
+    from coordq.fleet.agents.ping import AgentPing
+
+EXPECTED_MAX = 1_000_000
+
+
+class AsyncFleetAPI(AsyncAPIBase):
+    """The workers of a namespace and the supervisor that leads them."""
+
+    def __init__(self, engine: AsyncEngine, store: FleetStore | None = None) -> None:
+        super().__init__(engine)
+        self._store = store
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
+
+    async def status(self) -> FleetStatus:
+        """Returns the leader, the workers and their health, and whether the fleet may work.
+
+        Without a leader this client judges their health, by the same rules.
+        """
+        view = await self._engine.run(membership_status.get_members())
+        leadership = await self._engine.run(get_leader())
+        reports = await self._engine.run(get_leader_reports("fleet", "rates"))
+        groups = await self._engine.run(spawner_registry.list_spawners())
+        binding = await self._engine.run(get_binding())
+        found = membership_status.build_status(
+            view, leadership, groups=tuple(groups), reports=reports
+        )
+        return replace(found, consensus=binding.url or None)
+
+    async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
+        """Measures the round trip to each agent, through its worker. Returns them by name.
+
+        timeout: seconds, up to 60. An agent that has not answered by then is called silent. Agents
+        outside of workers are not asked; their heartbeats tell of them. Raises InvalidOption.
+        """
+        pings: tuple[AgentPing, ...] = await features.load_operation_async("ping_agents")(
+            self._engine, timeout
+        )
+        return pings
+
+    async def forget(self, worker: str, *, by: str = "an operator") -> int:
+        """Removes a worker that will not come back. Returns how many claims it gave back.
+
+        Raises NotFound (worker-not-found), and Refused for a worker that still sends heartbeats.
+        """
+        check_name("worker", worker)
+        view = await self._engine.run(membership_status.get_members())
+        member = view.member_list.members.get(worker)
+        worker_info = view.worker_infos.get(worker)
+        if member is None and worker_info is None and worker not in view.beats:
+            names = join_names(sorted({*view.member_list.members, *view.beats})) or "none"
+            raise NotFound(
+                f"No worker {worker!r} is in the fleet; there are: {names}.",
+                code="worker-not-found",
+                worker=worker,
+            )
+        known = member or member_list.new_member(
+            worker, worker_info or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0
+        )
+        silence_ms = int(SUSPECT_BEATS[0] * known.beat_ms)
+        for shard in range(self._shards):
+            verdict = await self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
+            if verdict == "alive":
+                raise Refused(
+                    f"Worker {worker!r} sent a heartbeat within {format_duration(silence_ms)}. "
+                    f"To end it, use `coordq fleet workers stop {worker}`.",
+                    worker=worker,
+                )
+        given_back = await self._release_claims(worker)
+        claims = "1 claim" if given_back == 1 else f"{given_back} claims"
+        await self._engine.run(
+            add_leader_events(
+                0,
+                None,
+                [("worker-forgotten", worker, f"by {by}, who declared it dead; {claims} released")],
+            )
+        )
+        return given_back
+
+    async def _release_claims(self, worker: str) -> int:
+        given_back = 0
+        for shard in range(self._shards):
+            cursor: int | None = 0
+            while cursor is not None:
+                released = await self._engine.run(
+                    release_worker_claims(shard, worker, cursor=cursor)
+                )
+                given_back += released.count
+                cursor = released.cursor or None
+        return given_back
+
+    async def set_expected_size(self, size: int | None) -> None:
+        """Sets how many workers the fleet has. None: count them.
+
+        With it a small part of the fleet knows that it is a minority, even after all missing
+        workers were forgotten. Raises InvalidOption; with a consensus store NoMajority and
+        WrongConsensusStore, without one NotReplicated.
+        """
+        if size is not None and not is_whole(size, 1, EXPECTED_MAX):
+            raise InvalidOption(
+                f"amount={size!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to "
+                "count.",
+                option="amount",
+            )
+        await fleet_settings.set_expected_size(self._engine, self._store, size or 0)
+
+    async def use_lease_mode(self) -> bool:
+        """Lets Redis elect the leaders again, in place of a consensus store.
+
+        It needs no store. Topology, fleet size and overrides stay as Redis has them. Returns
+        whether the fleet used a store. Raises Refused while a supervisor leads through it, and
+        NotReplicated. Safe to repeat.
+        """
+        leadership = await self._engine.run(get_leader())
+        if leadership.leader and (await self._engine.run(get_binding())).store_id:
+            raise still_leads(leadership.leader.name)
+        changed = False
+        # Shard 0 comes last: it would elect leaders that a shard which is still bound deposes.
+        for shard in reversed(range(self._shards)):
+            changed |= await fleet_settings.write_in_lease_mode(self._engine, unbind(shard))
+        return changed
+
+    async def set_read_only(self, on: bool, reason: str = "", *, by: str = "operator") -> bool:  # noqa: FBT001 - there is nothing else to say
+        """Stops all new work, or allows it again. Returns whether that changed anything.
+
+        On lasts until it is switched off: no leader ends it. Off also keeps a leader from making
+        the fleet read-only by itself until the fleet has been complete once.
+        """
+        if not isinstance(on, bool):
+            raise InvalidOption(f"on={on!r}: say True or False.", option="on")
+        for option, text in (("reason", reason), ("by", by)):
+            if not isinstance(text, str):
+                raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+        # first the leader has to know that it must not do otherwise
+        await self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
+        changed = False
+        for shard in range(self._shards):
+            done = await self._engine.run(
+                fleet_read_only.set_read_only(shard, by=by, reason=reason)
+                if on
+                else fleet_read_only.end_read_only(shard)
+            )
+            changed = changed or done
+        if changed:
+            why = f": {reason}" if reason else ""
+            await self._engine.run(
+                add_leader_events(
+                    0, None, [("read-only" if on else "writable", "fleet", f"by {by}{why}")]
+                )
+            )
+        return changed
+
+
+async def has_scheduler(engine: AsyncEngine) -> bool:
+    """Returns whether somebody fires schedules: the leader, or else a spawner."""
+    return (await engine.run(get_leader())).leader is not None or bool(
+        await engine.run(list_spawners())
+    )

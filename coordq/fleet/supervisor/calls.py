@@ -1,0 +1,169 @@
+"""Calls of the leader election, and for the events and reports that the leader writes.
+
+One supervisor holds a lease in Redis, and writes under its epoch.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordq.base.ids import new_id
+from coordq.base.json_fields import parse_object
+from coordq.engine.call import Argument, Call
+
+LEADER_LEASE_MS: Final = 3000
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderCandidate:
+    """A supervisor that wants to lead."""
+
+    name: str
+    """Unique among all processes."""
+    lease_ms: int = LEADER_LEASE_MS
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Settings under which it leads, so that others can warn when theirs differ."""
+    info: dict[str, Any] = field(default_factory=dict)
+    """Host and process, for lists."""
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """The supervisor that leads."""
+
+    name: str
+    epoch: int
+    lease_left_ms: int
+    """How long its lease still lasts."""
+    since_ms: int
+    """When it was elected, in milliseconds since 1970, by the clock of Redis."""
+    settings: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class ElectionReply:
+    """The result of a request to lead."""
+
+    is_leader: bool
+    """Whether the candidate leads now."""
+    leader: Leader
+
+
+@dataclass(frozen=True, slots=True)
+class SupervisorInfo:
+    """A running supervisor, leader or not."""
+
+    name: str
+    last_seen_ms: int
+    """Its last request to lead, in milliseconds since 1970, by the clock of Redis."""
+    info: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class LeadershipStatus:
+    """The leader, and all running supervisors."""
+
+    leader: Leader | None
+    supervisors: tuple[SupervisorInfo, ...]
+    """Includes the leader; sorted by their last request, oldest first."""
+    now_ms: int
+
+
+def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> Call[ElectionReply]:
+    """Become the leader, or renew the lease, unless another supervisor leads.
+
+    above_epoch: the new epoch is above this. A leader passes one less than its epoch to keep it;
+    any other candidate passes the highest epoch that it knows.
+    """
+
+    def read(reply: Any) -> ElectionReply:
+        leads, *fields = reply
+        return ElectionReply(leads == 1, _read_leader(fields))
+
+    args = (
+        candidate.name,
+        candidate.lease_ms,
+        above_epoch,
+        _to_text(candidate.settings),
+        _to_text(candidate.info),
+    )
+    return Call("supervisor/acquire_leadership", 0, args, read)
+
+
+def release_leadership(name: str) -> Call[bool]:
+    """Release the lease of a supervisor that shuts down; true when it led."""
+    return Call("supervisor/release_leadership", 0, (name,), lambda reply: reply == 1)
+
+
+def publish_epoch(shard: int, epoch: int) -> Call[None]:
+    """Announce an epoch to a shard. Raises StaleEpoch when the shard has seen a newer one."""
+    return Call("supervisor/publish_epoch", shard, (epoch,), lambda _: None)
+
+
+def get_leader() -> Call[LeadershipStatus]:
+    """The current leader and all running supervisors."""
+
+    def read(reply: Any) -> LeadershipStatus:
+        fields, flat, now_ms = reply
+        supervisors = tuple(
+            SupervisorInfo(flat[at].decode(), flat[at + 1], parse_object(flat[at + 2]))
+            for at in range(0, len(flat), 3)
+        )
+        return LeadershipStatus(_read_leader(fields) if fields else None, supervisors, now_ms)
+
+    return Call("supervisor/get_leader", 0, (), read)
+
+
+def _read_leader(fields: Any) -> Leader:
+    name, epoch, left_ms, since_ms, settings = fields
+    return Leader(name.decode(), epoch, max(0, left_ms), since_ms, parse_object(settings))
+
+
+def _to_text(facts: dict[str, Any]) -> str:
+    return json.dumps(facts, separators=(",", ":"))
+
+
+_SEPARATORS: Final = re.compile(r"[\s,]+")
+
+LeaderEvent = tuple[str, str, str]
+"""Kind, subject (the worker, zone or queue it is about), and detail (a sentence for people)."""
+
+
+def add_leader_events(shard: int, epoch: int | None, events: Iterable[LeaderEvent]) -> Call[None]:
+    """Write events to a shard's stream, once however often the call is repeated.
+
+    epoch: the leader's; None for a writer that does not lead, such as a fleet spawner.
+    Raises StaleEpoch.
+    """
+    args: list[Argument] = ["" if epoch is None else epoch, new_id()]
+    for kind, subject, detail in events:
+        args += [kind, _SEPARATORS.sub("-", subject) or "-", " ".join(detail.split())]
+    return Call("supervisor/add_leader_events", shard, tuple(args), lambda _: None)
+
+
+REPORTS: Final = ("fleet", "rates", "services")
+"""Written by the worker monitor, the metrics aggregator, and the leader about all its services."""
+
+
+def set_leader_report(epoch: int, name: str, facts: dict[str, Any], ttl_ms: int) -> Call[None]:
+    """Publish the report of a service, which replaces its last one and expires after `ttl_ms`.
+
+    Raises StaleEpoch.
+    """
+    text = json.dumps(facts, separators=(",", ":"))
+    return Call("supervisor/set_leader_report", 0, (epoch, name, text, ttl_ms), lambda _: None)
+
+
+def get_leader_reports(*names: str) -> Call[dict[str, dict[str, Any]]]:
+    """The current reports by name; without names, all. Expired reports are missing."""
+    wanted = names or REPORTS
+
+    def read(reply: Any) -> dict[str, dict[str, Any]]:
+        pairs = zip(wanted, reply, strict=True)
+        return {name: parse_object(text) for name, text in pairs if text is not None}
+
+    return Call("supervisor/get_leader_reports", 0, wanted, read)

@@ -1,0 +1,121 @@
+"""Binds the shards of a namespace to the consensus store that elects its supervisors.
+
+The first leader that a store elects binds them. Until an operator ends that, they refuse all other
+leaders, and changes of the fleet's settings that bypass the store. See lua/lib/election_mode.lua.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.engine.call import Call
+from coordq.errors import Refused
+from coordq.fleet.supervisor.calls import LeaderCandidate
+from coordq.work.tasks.calls.read_only import TTL_MS
+
+MAJORITY_VALID_MS: Final = 2000
+"""How long the report of a majority counts, if it is from a process that does not lead."""
+GRACE_MS: Final = 3000
+"""How long a shard stays writable without a majority: more than an election of etcd takes."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreBinding:
+    """What a shard knows of its consensus store."""
+
+    store_id: str
+    """Empty in lease mode."""
+    url: str
+    """Without a password."""
+    has_majority: bool
+    """Whether a process that uses this shard has lately reached a majority of the voters."""
+    unbound_us: int
+    """When an operator last chose lease mode, in microseconds since 1970; 0: never."""
+    copying: int
+    """The version of the fleet's settings whose copy was last begun."""
+    copied: int
+    """The version whose copy was last completed."""
+    has_replicas: bool
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class ShardEpoch:
+    """What a candidate has to know of a shard."""
+
+    epoch: int
+    """A new leader needs a higher one."""
+    server: bytes
+    """Changes with each restart and failover."""
+    store_id: str
+    url: str
+
+
+def get_binding(shard: int = 0) -> Call[StoreBinding]:
+    """Reads the binding of a shard."""
+
+    def read(reply: Any) -> StoreBinding:
+        store_id, url, majority, unbound_us, copying, copied, replicas, now_ms = reply
+        store = _text(store_id), _text(url)
+        return StoreBinding(
+            *store, majority == 1, unbound_us, copying, copied, replicas == 1, now_ms
+        )
+
+    return Call("supervisor/get_election_mode", shard, (), read)
+
+
+def register_candidate(shard: int, candidate: LeaderCandidate) -> Call[ShardEpoch]:
+    """Reads the epoch of a shard; shard 0 also lists the candidate as a supervisor."""
+
+    def read(reply: Any) -> ShardEpoch:
+        epoch, server, store_id, url = reply
+        return ShardEpoch(epoch, server, _text(store_id), _text(url))
+
+    args = (candidate.name, candidate.lease_ms, "" if shard else json.dumps(candidate.info))
+    return Call("supervisor/register_candidate", shard, args, read)
+
+
+def confirm_leader(
+    shard: int, leader: LeaderCandidate, *, epoch: int, server: bytes, store_id: str, url: str
+) -> Call[bool]:
+    """Tells a shard whom the store has elected. Raises StaleEpoch, WrongConsensusStore.
+
+    server: that of `register_candidate`. The caller must check its lease after reading it.
+    """
+    on_minority = ({"on_minority": "auto"} | leader.settings)["on_minority"]
+    settings = "" if shard else json.dumps(leader.settings)
+    args = (epoch, server, store_id, url, leader.lease_ms, leader.name, on_minority, settings)
+    return Call("supervisor/confirm_leader", shard, args, bool)
+
+
+def report_majority(shard: int, store_id: str, *, reached: bool, by: str) -> Call[bool]:
+    """Reports whether a majority of the voters answers; true when the shard is read-only for it."""
+    args = (store_id, int(reached), MAJORITY_VALID_MS if reached else TTL_MS, GRACE_MS, by)
+    return Call("supervisor/report_majority", shard, args, lambda reply: reply == 1)
+
+
+def unbind(shard: int) -> Call[bool]:
+    """Returns a shard to lease mode; true when it was bound. Raises Refused with a leader."""
+
+    def read(reply: Any) -> bool:
+        changed, leader = reply
+        if leader:
+            raise still_leads(_text(leader))
+        return bool(changed)
+
+    return Call("supervisor/use_lease_mode", shard, (), read)
+
+
+def still_leads(leader: str) -> Refused:
+    """Returns the error for a return to lease mode while a leader of the store runs."""
+    return Refused(
+        f"Supervisor {leader} leads through the consensus store, and would bind the "
+        "fleet to it again. Stop all supervisors that use the store first.",
+        leader=leader,
+    )
+
+
+def _text(stored: bytes) -> str:
+    return stored.decode(errors="replace")

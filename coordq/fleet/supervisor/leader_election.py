@@ -1,0 +1,256 @@
+"""Leader election: acquires the lease, renews it, and steps down before it can expire.
+
+A leader must notice by itself when its lease is over. A renewal counts from the moment before it
+was sent, on a clock that goes on while the process is stopped. When the lease has passed since
+then, the term is over, whatever Redis would say. Scripts refuse later writes by their epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Protocol
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.errors import CoordqError, StaleEpoch, WrongConsensusStore
+from coordq.fleet.supervisor.calls import (
+    ElectionReply,
+    Leader,
+    LeaderCandidate,
+    acquire_leadership,
+    publish_epoch,
+    release_leadership,
+)
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.work.process.redis_outages import OutageLog, last_call
+
+RENEWALS: Final = 4
+"""How often a lease is renewed within its length."""
+CALL_TIMEOUT_LEASES: Final = 0.4
+"""A renewal is repeated if it was not answered within this part of a lease."""
+RETRY_S: Final = 0.2
+LATE_S: Final = 0.02
+"""How long after the end of a lease the stand-bys campaign again."""
+
+_log = logging.getLogger("coordq.supervisor")
+
+
+class LeaderCallbacks(Protocol):
+    """Called when a term begins and ends."""
+
+    async def begin(self, term: LeadershipTerm) -> None:
+        """A term has begun, and every shard that answers knows its epoch."""
+
+    async def end(self, term: LeadershipTerm) -> None:
+        """A term is over."""
+
+
+class LeaderElection:
+    """Campaigns for one supervisor."""
+
+    def __init__(
+        self, engine: AsyncEngine, *, candidate: LeaderCandidate, callbacks: LeaderCallbacks
+    ) -> None:
+        self.leader: Leader | None = None
+        """The leader, as far as this supervisor knows."""
+        self.term: LeadershipTerm | None = None
+        """Our own term, while it lasts."""
+        self.problem = ""
+        """The code of the error that keeps this supervisor from leading, if any."""
+        self._engine = engine
+        self._candidate = candidate
+        self._callbacks = callbacks
+        self._lease_s = candidate.lease_ms / 1000
+        self._min_epoch = 0
+        """The highest epoch that any shard has seen; a new one must be higher."""
+        self._answered_at = clock.monotonic()
+        self._outage = OutageLog(_log)
+
+    def silent_s(self) -> float:
+        """How long ago Redis answered a campaign."""
+        return clock.monotonic() - self._answered_at
+
+    async def run(self) -> None:
+        """Campaign for ever, and lead while elected."""
+        connection = await self._engine.dedicated(0)
+        try:
+            while True:
+                asked_at = clock.monotonic()
+                reply = await self._campaign(connection)
+                if reply is None:
+                    await _short_pause()
+                elif reply.is_leader:
+                    await self._lead(connection, reply.leader, asked_at)
+                    await _short_pause()  # what ended the term may end the next one as quickly
+                else:
+                    await self._stand_by(connection, reply.leader)
+        finally:
+            await connection.close()
+
+    async def resign(self) -> None:
+        """Hand over to a stand-by, if Redis answers."""
+        call = self._engine.run(release_leadership(self._candidate.name))
+        if await last_call(call, "could not resign", log=_log):
+            _log.info("resigned: another supervisor can lead at once")
+
+    # -- as a stand-by -------------------------------------------------------------------------
+
+    async def _campaign(
+        self, connection: DedicatedConnection, *, within_s: float | None = None
+    ) -> ElectionReply | None:
+        """The reply to a campaign; None if there was none in time."""
+        timeout_s = max(1.0, self._lease_s * CALL_TIMEOUT_LEASES) if within_s is None else within_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                reply = await connection.run(
+                    acquire_leadership(self._candidate_now(), above_epoch=self._min_epoch)
+                )
+        except WrongConsensusStore as error:
+            self._answered_at = clock.monotonic()
+            self._cannot_lead(error)
+            return None
+        except (CoordqError, TimeoutError) as error:
+            self._outage.failed(error)
+            return None
+        self._answered_at, self.problem = clock.monotonic(), ""
+        self._outage.answered()
+        if not reply.is_leader:
+            self._min_epoch = max(self._min_epoch, reply.leader.epoch)
+            self._log_leader(reply.leader)
+        return reply
+
+    def _cannot_lead(self, error: CoordqError) -> None:
+        """Log a refusal once, and end a term."""
+        if self.problem != error.code:
+            _log.error("cannot lead: %s", error)
+        self.problem = error.code
+        if self.term is not None:
+            self.term.end(str(error))
+
+    def _candidate_now(self) -> LeaderCandidate:
+        """The candidate with our clock's time, which `coordq doctor` compares with Redis's."""
+        info = {**self._candidate.info, "clock_ms": clock.now_ms()}
+        if self.problem:
+            info["problem"] = self.problem
+        return replace(self._candidate, info=info)
+
+    async def _stand_by(self, connection: DedicatedConnection, leader: Leader) -> None:
+        """Wait until the leader resigns, or its lease may have expired."""
+        wait_s = min(leader.lease_left_ms / 1000 + LATE_S, self._lease_s)
+        key = keys.handover(keys.root(self._engine.namespace, 0))
+        try:
+            async with asyncio.timeout(wait_s + 1):
+                await connection.block("BLPOP", key, timeout_s=wait_s)
+        except (CoordqError, TimeoutError) as error:
+            self._outage.failed(error)
+            await _short_pause()
+
+    def _log_leader(self, leader: Leader) -> None:
+        """Log who leads if that has changed, and which of our settings do not apply."""
+        known, self.leader = self.leader, leader
+        if known is not None and known.epoch == leader.epoch:
+            return
+        _log.info("stand-by: %s leads with epoch %d", leader.name, leader.epoch)
+        for name, ours in self._candidate.settings.items():
+            if name in leader.settings and leader.settings[name] != ours:
+                _log.warning(
+                    "the leader's settings apply: %s is %s there, %s here",
+                    name,
+                    leader.settings[name],
+                    ours,
+                )
+
+    # -- as the leader -------------------------------------------------------------------------
+
+    async def _lead(self, connection: DedicatedConnection, leader: Leader, asked_at: float) -> None:
+        """Lead until the term is over."""
+        term = LeadershipTerm(self._engine, name=leader.name, epoch=leader.epoch)
+        self.leader = leader
+        await self._run_term(term, self._renew(connection, term, asked_at), self._begin(term))
+
+    async def _run_term(self, term: LeadershipTerm, *loops: Coroutine[Any, Any, None]) -> None:
+        """Run the loops of a term until it is over."""
+        self.term = term
+        _log.info("leads with epoch %d", term.epoch)
+        tasks = BackgroundTasks(partial(_on_failure, term))
+        for loop in loops:
+            tasks.start(loop)
+        try:
+            await term.wait_until_over()
+            _log.warning("no longer leads: %s", term.reason)
+        finally:
+            self.term = None
+            self._min_epoch = max(self._min_epoch, term.epoch)
+            await tasks.close()
+            await self._callbacks.end(term)
+
+    async def _renew(
+        self, connection: DedicatedConnection, term: LeadershipTerm, confirmed_at: float
+    ) -> None:
+        """Renew the lease; end the term if that is not possible in time."""
+        self._min_epoch = term.epoch - 1
+        pause_s = self._lease_s / RENEWALS
+        while True:
+            left_s = confirmed_at + self._lease_s - clock.monotonic()
+            await asyncio.sleep(min(pause_s * random.uniform(0.9, 1), max(0, left_s)))
+            asked_at = clock.monotonic()
+            left_s = confirmed_at + self._lease_s - asked_at
+            if left_s <= 0:
+                break
+            timeout_s = min(left_s, self._lease_s * CALL_TIMEOUT_LEASES)
+            reply = await self._campaign(connection, within_s=timeout_s)
+            if reply is None:
+                pause_s = min(RETRY_S, self._lease_s / 10)
+            elif reply.is_leader and reply.leader.epoch == term.epoch:
+                self.leader, confirmed_at = reply.leader, asked_at
+                pause_s = self._lease_s / RENEWALS
+            else:
+                leader = reply.leader
+                term.end(f"{leader.name} was elected with epoch {leader.epoch}")
+                return
+        term.end(f"Redis has not confirmed it for {format_duration(self._lease_s * 1000)}")
+
+    async def _begin(self, term: LeadershipTerm) -> None:
+        """Publish the epoch on every shard, then begin to lead.
+
+        A shard that does not answer is awaited for one lease, and gets the epoch when it is back.
+        Until then nobody can write there, and the first write of a service publishes the epoch too.
+        """
+        async with asyncio.TaskGroup() as group:
+            known = [
+                group.create_task(self._publish_epoch(term, shard)) for shard in range(term.shards)
+            ]
+            await asyncio.wait(known, timeout=self._lease_s)
+            if not term.reason:
+                await self._callbacks.begin(term)
+
+    async def _publish_epoch(self, term: LeadershipTerm, shard: int) -> None:
+        while True:
+            try:
+                await term.run(publish_epoch(shard, term.epoch))
+            except StaleEpoch as error:
+                self._min_epoch = max(self._min_epoch, error.epoch)
+                term.end(f"shard {shard} has seen epoch {error.epoch}")
+                return
+            except CoordqError:
+                await _short_pause()
+            else:
+                return
+
+
+async def _short_pause() -> None:
+    await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+
+
+def _on_failure(term: LeadershipTerm, error: BaseException) -> None:
+    """End the term after a bug of ours: better to stand by than to lead halfway."""
+    _log.error("leading failed", exc_info=error)
+    term.end(f"{type(error).__name__}: {error}")

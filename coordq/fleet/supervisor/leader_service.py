@@ -1,0 +1,156 @@
+"""The base of the leader's services: they start and end with a term, and keep statistics.
+
+A service fails alone: its errors are counted and logged, and it tries again a little later. Only
+StaleEpoch ends the term, for all services.
+
+A term of leadership: while it lasts, the leader writes under its epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.errors import RedisUnreachable, StaleEpoch
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus.fleet_store import FleetStore
+
+
+RETRY_S: Final = 0.5
+RETRY_MAX_S: Final = 10.0
+UNREACHABLE_MAX_S: Final = 1.0
+"""The longest pause after an error if Redis does not answer."""
+
+Work = Callable[[], Awaitable[float]]
+"""One round of a loop; returns the seconds until the next."""
+
+_log = logging.getLogger("coordq.supervisor")
+
+
+class LeaderService:
+    """One service of the leader. A subclass implements `run_once`."""
+
+    name: ClassVar[str]
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        """What was done since the process began, see `stats`."""
+        self._tasks = BackgroundTasks()
+        self._busy_s = 0.0
+        self._last_error = ""
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Do what is to be done now; returns the seconds until the next round."""
+        raise NotImplementedError
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Forget what an earlier term knew. Called before the first round of each term."""
+
+    def start(self, term: LeadershipTerm) -> None:
+        """Start the loops of a term."""
+        self.reset(term)
+        for work in self.loops(term):
+            self._tasks.start(self._repeat(work, term))
+
+    def loops(self, term: LeadershipTerm) -> list[Work]:
+        """What is repeated, each at its own pace."""
+        return [partial(self.run_once, term)]
+
+    async def stop(self) -> None:
+        """End the loops, also in the middle of a call."""
+        await self._tasks.close()
+
+    def stats(self) -> dict[str, Any]:
+        """What the service has done, as plain JSON."""
+        error = {"last_error": self._last_error} if self._last_error else {}
+        return {"busy_s": round(self._busy_s, 3), **self.counts, **error}
+
+    async def _repeat(self, work: Work, term: LeadershipTerm) -> None:
+        failures = 0
+        while True:
+            began = clock.monotonic()
+            try:
+                pause_s = await work()
+                failures = 0
+            except StaleEpoch as error:
+                term.end(str(error))
+                return
+            except Exception as error:  # noqa: BLE001 - a service fails alone
+                failures += 1
+                longest_s = (
+                    UNREACHABLE_MAX_S if isinstance(error, RedisUnreachable) else RETRY_MAX_S
+                )
+                pause_s = min(longest_s, RETRY_S * 2 ** min(failures - 1, 10))
+                self._record_failure(error, failures)
+            self._busy_s += clock.monotonic() - began
+            self.counts["rounds"] += 1
+            await asyncio.sleep(pause_s * random.uniform(0.95, 1.05) if failures else pause_s)
+
+    def _record_failure(self, error: Exception, failures: int) -> None:
+        self.counts["errors"] += 1
+        self._last_error = f"{type(error).__name__}: {error}"
+        level = logging.WARNING if failures == 1 else logging.DEBUG
+        _log.log(level, "%s: %s", self.name, self._last_error)
+
+
+class ShardService(LeaderService):
+    """A service with one loop per shard, so that a shard that is away does not delay the others."""
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Do what a shard needs now; returns the seconds until its next round."""
+        raise NotImplementedError
+
+    def loops(self, term: LeadershipTerm) -> list[Work]:
+        """One loop for each shard."""
+        return [partial(self.run_on_shard, term, shard) for shard in range(term.shards)]
+
+
+T = TypeVar("T")
+
+
+class LeadershipTerm:
+    """One term, from winning an election to losing it. Services write with its `epoch`."""
+
+    def __init__(
+        self, engine: AsyncEngine, *, name: str, epoch: int, store: FleetStore | None = None
+    ) -> None:
+        self.engine = engine
+        self.store = store
+        """The store that elected the leader; None in lease mode."""
+        self.name = name
+        """The supervisor that leads."""
+        self.epoch = epoch
+        """Part of every write; scripts refuse an older one and raise StaleEpoch.
+        0: a spawner runs the promoter and the scheduler, without leading."""
+        self.reason = ""
+        """Why the term ended; empty until then."""
+        self._over = asyncio.Event()
+
+    @property
+    def shards(self) -> int:
+        """How many shards the namespace has."""
+        return self.engine.shards
+
+    async def run(self, call: Call[T]) -> T:
+        """Run a call. Raises StaleEpoch if a newer epoch is known, and the errors of the engine."""
+        return await self.engine.run(call)
+
+    def end(self, reason: str) -> None:
+        """End the term. The first reason counts."""
+        if not self._over.is_set():
+            self.reason = reason
+            self._over.set()
+
+    async def wait_until_over(self) -> None:
+        """Wait until the term has ended."""
+        await self._over.wait()

@@ -1,0 +1,511 @@
+"""Judges the fleet for the leader: heartbeats go in, verdicts come out.
+
+It has no clock and does no I/O. Each round gives it a `FleetSnapshot`; it answers with events, and
+with changes of the member list, from which the next leader continues. Times are by the clock of
+Redis, so neither a worker's clock nor the leader's decides about anybody.
+
+Heartbeats alone decide whether and when a worker is unreachable. Gossip then says why: it has
+crashed, it is alive but cut off from Redis, or it is gone with its zone.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.fleet.supervisor.calls import LeaderEvent
+from coordq.fleet.supervisor.membership import event_texts
+from coordq.fleet.supervisor.membership.failure_classification import (
+    MISSED_BEATS,
+    FailureClassification,
+    classify,
+)
+from coordq.fleet.supervisor.membership.gossip_view import GossipView
+from coordq.fleet.supervisor.membership.leader_pause import NO_GAP, ObservationGap, classify_gap
+from coordq.fleet.supervisor.membership.member_list import (
+    FleetSnapshot,
+    Member,
+    MemberChange,
+    WorkerHealth,
+    WorkerInfo,
+    new_member,
+)
+from coordq.fleet.supervisor.membership.partition import DetectorState, Partition
+from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
+from coordq.fleet.supervisor.membership.quorum import OnMinority, QuorumStatus, must_stop
+from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker, TrackedWorkers
+
+if TYPE_CHECKING:
+    from coordq.coordination.gossip.model import GossipEvent
+
+
+FORGET_AFTER_MS: Final = 60_000
+"""How long a crashed worker stays a member, unless it is replaced or forgotten."""
+UNHEALTHY_MAX: Final = 200
+"""How many unhealthy workers the report names."""
+_JUDGED_BY_GOSSIP: Final = (WorkerHealth.CUT_OFF, WorkerHealth.DEAD)
+
+
+@dataclass(slots=True)
+class DetectorResult:
+    """What follows from a snapshot."""
+
+    events: list[LeaderEvent] = field(default_factory=list)
+    info_needed: set[str] = field(default_factory=set)
+    """Workers whose info is needed: new ones, and those that may have lost claims."""
+    new_partitions: list[Partition] = field(default_factory=list)
+    healed_partitions: list[Partition] = field(default_factory=list)
+    quorum: QuorumStatus = field(default_factory=lambda: QuorumStatus(0, 0))
+    complete: bool = False
+    """Whether a majority can be reached and no zone is cut off."""
+    members_changed: bool = False
+    """Whether somebody else has changed the member list: load it with `recall`, and look again."""
+
+
+class FailureDetector:
+    """Judges the fleet for one leader."""
+
+    def __init__(
+        self,
+        *,
+        name: str = "supervisor",
+        zone: str = "",
+        on_minority: OnMinority = "auto",
+        forget_after_ms: int = FORGET_AFTER_MS,
+    ) -> None:
+        self.workers = TrackedWorkers()
+        self.state = DetectorState()
+        self._gossip = GossipView()
+        self._name = name
+        self._zone = zone
+        self._on_minority = on_minority
+        self._forget_after_ms = forget_after_ms
+        self._unknown_workers: dict[str, int] = {}
+        self._other_server = False
+
+    # -- stored state ------------------------------------------------------------------------------
+
+    def load_members(self, members: Mapping[str, Member], names: Iterable[str]) -> None:
+        """Take over the stored member list; names: all its fields, also unreadable ones."""
+        for name in self.workers.recall(members, names):
+            self._remove_from_partitions(name)
+
+    def set_server(self, run_id: str, *, replicated: bool) -> None:
+        """Note which Redis answers, and whether it has replicas.
+
+        A primary that is cut off from its replicas reports none, so what counts is whether it had
+        some when the fleet was complete.
+        """
+        self._other_server = bool(self.state.server) and self.state.server != run_id
+        self.state.server = run_id
+        if replicated or not (self.state.partitions or self.state.read_only):
+            self.state.replicated = replicated
+
+    # -- one round ---------------------------------------------------------------------------------
+
+    def update(
+        self, snapshot: FleetSnapshot, *, ours: bool = True, gossip: Iterable[GossipEvent] = ()
+    ) -> DetectorResult:
+        """Judge the fleet. ours: whether this supervisor took the last snapshot.
+
+        gossip: the events of this supervisor's gossip member since the last call.
+        """
+        self._gossip.update(gossip, snapshot.now_ms)
+        found = DetectorResult()
+        if snapshot.member_count != self.workers.stored:
+            found.members_changed = True
+            return found
+        gap = self._classify_gap(snapshot, ours=ours)
+        found.events += event_texts.observation_gap(
+            gap, leader=self._name, reachable=len(self.workers.reachable)
+        )
+        self._read_heartbeats(snapshot, gap, found)
+        self._reset_silences(snapshot.now_ms, gap)
+        self._remove_stopped(snapshot, found)
+        self._judge_silences(snapshot.now_ms, found)
+        self._apply_gossip(snapshot.now_ms, found)
+        self._heal_partitions(snapshot.now_ms, found)
+        self._forget_crashed(snapshot.now_ms, found)
+        self._update_read_only(snapshot, found)
+        return found
+
+    def _classify_gap(self, snapshot: FleetSnapshot, *, ours: bool) -> ObservationGap:
+        reachable = self.workers.reachable
+        if not reachable:
+            return NO_GAP
+        gap = classify_gap(
+            snapshot.now_ms,
+            snapshot.last_read_ms,
+            [
+                (snapshot.beats.get(worker.member.name, 0), worker.history.beat_ms)
+                for worker in reachable
+            ],
+            ours=ours,
+            grace=snapshot.grace_ms > 0,
+            other_server=self._other_server,
+        )
+        self._other_server = False
+        return gap
+
+    def _reset_silences(self, now_ms: int, gap: ObservationGap) -> None:
+        for worker in self.workers.members.values():
+            if gap.doubtful:
+                worker.judge_from_ms = max(
+                    worker.judge_from_ms, now_ms + int(worker.history.beat_ms)
+                )
+            if gap.resets_silence:
+                worker.silence_from_ms = now_ms
+            if gap.kind == "outage":
+                worker.judge_from_ms = now_ms + worker.member.lease_ms
+
+    # -- heartbeats --------------------------------------------------------------------------------
+
+    def _read_heartbeats(
+        self, snapshot: FleetSnapshot, gap: ObservationGap, found: DetectorResult
+    ) -> None:
+        new: list[tuple[Member, str]] = []
+        for name, last_seen_ms in snapshot.beats.items():
+            worker = self.workers.members.get(name)
+            if worker is None or not worker.member.health.reachable:
+                self._on_unknown_heartbeat(name, last_seen_ms, snapshot, new, found)
+            elif last_seen_ms > worker.last_seen_ms:
+                self._on_heartbeat(worker, last_seen_ms, snapshot.now_ms, gap, found)
+        for name, info in snapshot.worker_infos.items():
+            self._update_lost_claims(name, info)
+        found.events += event_texts.joined(new, known=len(self.workers.members))
+
+    def _on_unknown_heartbeat(
+        self,
+        name: str,
+        last_seen_ms: int,
+        snapshot: FleetSnapshot,
+        new: list[tuple[Member, str]],
+        found: DetectorResult,
+    ) -> None:
+        """Handle a heartbeat of a worker that is no member, or counts as dead or cut off."""
+        before = self.workers.members.get(name)
+        if before is not None and last_seen_ms <= before.last_seen_ms:
+            return  # its verdict is not stored yet
+        info = snapshot.worker_infos.get(name)
+        if info is None:
+            # a worker that died before anybody watched stays listed for a day; ask for it only once
+            if self._unknown_workers.get(name) != last_seen_ms:
+                self._unknown_workers[name] = last_seen_ms
+                found.info_needed.add(name)
+            return
+        self._unknown_workers.pop(name, None)
+        member = new_member(name, info, now_ms=snapshot.now_ms, last_beat_ms=last_seen_ms)
+        if before is not None:
+            self._on_rejoin(before, member, info, snapshot.now_ms, found)
+            return
+        replaced = self._replaced_by(member)
+        self.workers.add(member)
+        new.append((member, replaced))
+
+    def _replaced_by(self, member: Member) -> str:
+        """The dead worker that a new one replaces, which is removed; "" when there is none."""
+        for name, worker in self.workers.members.items():
+            if (
+                worker.member.health is WorkerHealth.DEAD
+                and worker.member.restart_key == member.restart_key
+            ):
+                self._remove(name)
+                return name
+        return ""
+
+    def _on_rejoin(
+        self,
+        worker: TrackedWorker,
+        member: Member,
+        info: WorkerInfo,
+        now_ms: int,
+        found: DetectorResult,
+    ) -> None:
+        found.events.append(event_texts.rejoined(worker.member, info, now_ms))
+        if worker.member.health is WorkerHealth.DEAD and worker.flap_damper.recover(now_ms):
+            found.events.append(event_texts.flapping(worker, now_ms))
+        for partition in self.state.partitions.values():
+            partition.mark_returned(member.name, now_ms)
+        fresh = TrackedWorker(replace(member, joined_ms=worker.member.joined_ms))
+        fresh.flap_damper = worker.flap_damper
+        self.workers.put(fresh, fresh.health_while_beating, now_ms)
+
+    def _on_heartbeat(
+        self,
+        worker: TrackedWorker,
+        last_seen_ms: int,
+        now_ms: int,
+        gap: ObservationGap,
+        found: DetectorResult,
+    ) -> None:
+        silence_ms, worker.last_seen_ms = last_seen_ms - worker.last_seen_ms, last_seen_ms
+        if gap.kind == "none":
+            worker.history.record(silence_ms)
+        if worker.member.health is WorkerHealth.SUSPECT:
+            began = worker.flap_damper.recover(now_ms)
+            self.workers.put(worker, worker.health_while_beating, now_ms)
+            if began:
+                found.events.append(event_texts.flapping(worker, now_ms))
+            elif not worker.flap_damper.flapping:
+                detail = f"heartbeats again after {format_duration(silence_ms)}"
+                found.events.append(("worker-healthy", worker.member.name, detail))
+        elif worker.flap_damper.calm(now_ms):
+            self.workers.put(worker, WorkerHealth.HEALTHY, now_ms)
+            found.events.append(("worker-healthy", worker.member.name, "stable again"))
+
+    def _update_lost_claims(self, name: str, info: WorkerInfo) -> None:
+        """Note how many claims a worker has lost."""
+        worker = self.workers.members.get(name)
+        if worker is not None and worker.member.lost_claims != info.lost_claims:
+            worker.member = replace(worker.member, lost_claims=info.lost_claims)
+        for partition in self.state.partitions.values():
+            partition.set_lost_claims(name, info.lost_claims)
+
+    # -- silence -----------------------------------------------------------------------------------
+
+    def _remove_stopped(self, snapshot: FleetSnapshot, found: DetectorResult) -> None:
+        """Remove workers that have shut down: they are not in the list of heartbeats any more."""
+        beating = snapshot.beats.keys()
+        gone = [
+            worker.member for worker in self.workers.reachable if worker.member.name not in beating
+        ]
+        for member in gone:
+            self._remove(member.name)
+        remain = len(self.workers.members)
+        found.events += event_texts.left(gone, remain=remain, now_ms=snapshot.now_ms)
+
+    def _judge_silences(self, now_ms: int, found: DetectorResult) -> None:
+        dead = False
+        for worker in self.workers.members.values():
+            member = worker.member
+            silence_ms = worker.silence_ms(now_ms)
+            if silence_ms < worker.history.suspect_ms or not member.health.reachable:
+                continue
+            # a new worker has to be stored as a member first
+            if now_ms < worker.judge_from_ms or self.workers.is_new(member.name):
+                continue
+            suspect_ms, dead_ms = worker.limits
+            dead = dead or silence_ms >= dead_ms
+            if silence_ms >= suspect_ms and member.health is not WorkerHealth.SUSPECT:
+                self._suspect(worker, now_ms, found)
+        if dead:
+            self._declare_dead(now_ms, found)
+
+    def _suspect(self, worker: TrackedWorker, now_ms: int, found: DetectorResult) -> None:
+        found.info_needed.add(worker.member.name)
+        if not worker.flap_damper.flapping:
+            found.events.append(event_texts.suspect(worker, now_ms))
+        self.workers.put(worker, WorkerHealth.SUSPECT, now_ms)
+
+    def _declare_dead(self, now_ms: int, found: DetectorResult) -> None:
+        reachable = self.workers.reachable
+        population = Counter(worker.member.zone for worker in reachable)
+        silent = [
+            worker.to_silent_worker(now_ms)
+            for worker in reachable
+            if now_ms >= worker.judge_from_ms
+            and not self.workers.is_new(worker.member.name)
+            and worker.silence_ms(now_ms) >= MISSED_BEATS * worker.history.beat_ms
+        ]
+        zones = self.state.partitions
+        for verdict in classify(silent, population, partitioned_zones=zones, own_zone=self._zone):
+            self._apply(verdict, now_ms, found)
+
+    def _apply(self, verdict: FailureClassification, now_ms: int, found: DetectorResult) -> None:
+        members = [self.workers.members[name] for name in verdict.members]
+        health = WorkerHealth.DEAD if verdict.kind == "crash" else WorkerHealth.PARTITIONED
+        for worker in members:
+            worker.member = replace(worker.member, last_beat_ms=worker.last_seen_ms)
+            self.workers.put(worker, health, now_ms, verb="dead")
+        evidence = verdict.evidence + self._gossip.evidence(verdict.members)
+        verdict = replace(verdict, evidence=evidence)
+        alive = self._is_cut_off(members[0], now_ms)  # `_apply_gossip` reports that
+        if verdict.kind == "crash":
+            if not alive:
+                found.events.append(event_texts.crashed(verdict))
+            return
+        partition = self.state.partitions.get(verdict.zone)
+        if partition is None:
+            since_ms = min(worker.last_seen_ms for worker in members)
+            partition = Partition(verdict.zone, since_ms, missing=set(), lost_claims_before={})
+            self.state.partitions[verdict.zone] = partition
+            found.new_partitions.append(partition)
+            found.events.append(("partition-detected", verdict.zone, verdict.evidence))
+        elif not alive:
+            found.events.append(("worker-dead", verdict.members[0], verdict.evidence))
+        for worker in members:
+            partition.add_worker(worker.member)
+
+    # -- gossip ------------------------------------------------------------------------------------
+
+    def _is_cut_off(self, worker: TrackedWorker, now_ms: int) -> bool:
+        return self._gossip.is_cut_off(worker.member.name, now_ms - worker.last_seen_ms)
+
+    def _apply_gossip(self, now_ms: int, found: DetectorResult) -> None:
+        """Tell the unreachable workers apart. It never touches one that sends heartbeats."""
+        silent = [one for one in self.workers.members.values() if not one.member.health.reachable]
+        alive_by_zone = Counter(
+            one.member.zone
+            for one in silent
+            if one.member.health is WorkerHealth.CUT_OFF and self._gossip.is_alive(one.member.name)
+        )
+        # Few members need long to probe many: the rest of such a zone may only seem to be alive.
+        failing = {one.member.zone for one in silent if self._gossip.is_missed(one.member.name)}
+        for worker in silent:
+            member = worker.member
+            if member.health is not WorkerHealth.CUT_OFF and self._is_cut_off(worker, now_ms):
+                doubtful = member.zone in failing and self._is_in_partition(member)
+                if doubtful and not self._gossip.reports_cut_off(member.name):
+                    continue
+                self.workers.put(worker, WorkerHealth.CUT_OFF, now_ms)
+                found.events.append(event_texts.cut_off(member, now_ms))
+            elif member.health is not WorkerHealth.DEAD and self._gossip.is_lost(member.name):
+                self._on_lost_by_gossip(worker, alive_by_zone[member.zone], now_ms, found)
+
+    def _on_lost_by_gossip(
+        self, worker: TrackedWorker, alive_in_zone: int, now_ms: int, found: DetectorResult
+    ) -> None:
+        """Silent in both: it has crashed, unless those that were cut off with it are gone too."""
+        member = worker.member
+        if member.health is WorkerHealth.PARTITIONED and not (
+            alive_in_zone and self._gossip.knows(member.name)
+        ):
+            return
+        if self._is_in_partition(member) and not alive_in_zone:
+            self.workers.put(worker, WorkerHealth.PARTITIONED, now_ms)
+            return
+        self.workers.put(worker, WorkerHealth.DEAD, now_ms)
+        found.events.append(event_texts.lost_by_gossip(member, alive_in_zone=alive_in_zone))
+
+    def _is_in_partition(self, member: Member) -> bool:
+        partition = self.state.partitions.get(member.zone)
+        return partition is not None and member.name in partition.missing
+
+    # -- recovery ----------------------------------------------------------------------------------
+
+    def _heal_partitions(self, now_ms: int, found: DetectorResult) -> None:
+        for partition in list(self.state.partitions.values()):
+            beat_ms = self._longest_interval_ms(partition)
+            found.info_needed |= set(partition.returned)
+            for name in sorted(partition.stragglers(now_ms, beat_ms=beat_ms)):
+                partition.mark_crashed(name)
+                if self.workers.members[name].member.health in _JUDGED_BY_GOSSIP:
+                    continue
+                self.workers.put(self.workers.members[name], WorkerHealth.DEAD, now_ms)
+                found.events.append(event_texts.straggler(name, partition.zone))
+            if partition.settled(now_ms, beat_ms=beat_ms):
+                del self.state.partitions[partition.zone]
+                found.healed_partitions.append(partition)
+
+    def _longest_interval_ms(self, partition: Partition) -> int:
+        members = self.workers.members
+        names = [name for name in (*partition.missing, *partition.returned) if name in members]
+        return max((members[name].member.beat_ms for name in names), default=DEFAULT_BEAT_MS)
+
+    def _forget_crashed(self, now_ms: int, found: DetectorResult) -> None:
+        for name, worker in list(self.workers.members.items()):
+            expired = now_ms - worker.member.since_ms >= self._forget_after_ms
+            if worker.member.health is WorkerHealth.DEAD and expired:
+                if self._is_in_partition(worker.member):
+                    continue  # only gossip calls it dead: that must not make a minority a majority
+                self._remove(name)
+                found.events.append(event_texts.forgotten(worker.member, now_ms))
+
+    # -- read-only mode ----------------------------------------------------------------------------
+
+    def _update_read_only(self, snapshot: FleetSnapshot, found: DetectorResult) -> None:
+        standing = quorum_status(
+            [worker.member for worker in self.workers.members.values()],
+            snapshot.policy.expected_size,
+        )
+        found.quorum = standing
+        found.complete = not standing.minority and not self.state.partitions
+        stop = must_stop(standing, self._on_minority, replicated=self.state.replicated)
+        stop = stop and not snapshot.policy.writable
+        if stop is self.state.read_only:
+            return
+        self.state.read_only = stop
+        if stop:
+            found.events.append(("read-only", "fleet", event_texts.minority(standing)))
+        else:
+            why = "set by the operator"
+            if not snapshot.policy.writable:
+                why = event_texts.reachable(standing)
+            found.events.append(("writable", "fleet", f"tasks are accepted again: {why}"))
+
+    # -- storing changes ---------------------------------------------------------------------------
+
+    def changes(self) -> list[MemberChange]:
+        """Changes of the member list that are not stored yet."""
+        return self.workers.changes()
+
+    def confirm(self, answers: Mapping[str, str], found: DetectorResult) -> None:
+        """Take the replies to `changes` into account; wrong verdicts are removed from `found`."""
+        alive, unknown = self.workers.confirm(answers)
+        for name in alive:
+            self._cancel_verdict(name, found)
+        for name in unknown:
+            self._remove_from_partitions(name)
+
+    def _cancel_verdict(self, name: str, found: DetectorResult) -> None:
+        """Take back the verdict on a worker that sent a heartbeat just in time."""
+        worker = self.workers.members[name]
+        self.workers.put(worker, worker.health_while_beating, worker.member.since_ms)
+        found.events[:] = [event for event in found.events if event[1] != name]
+        for partition in list(self.state.partitions.values()):
+            partition.remove(name)
+            if not partition.lost_claims_before:
+                del self.state.partitions[partition.zone]
+                found.new_partitions[:] = [
+                    other for other in found.new_partitions if other is not partition
+                ]
+                found.events[:] = [event for event in found.events if event[1] != partition.zone]
+
+    def _remove(self, name: str) -> None:
+        self.workers.remove(name)
+        self._remove_from_partitions(name)
+
+    def _remove_from_partitions(self, name: str) -> None:
+        for partition in self.state.partitions.values():
+            partition.mark_crashed(name)
+
+    # -- report ------------------------------------------------------------------------------------
+
+    @property
+    def pace_ms(self) -> float:
+        """The shortest heartbeat interval of all reachable workers."""
+        beats = (worker.history.beat_ms for worker in self.workers.reachable)
+        return min(beats, default=DEFAULT_BEAT_MS)
+
+    def report(self, now_ms: int, quorum: QuorumStatus) -> dict[str, Any]:
+        """The state of the fleet as plain JSON, for the report "fleet"."""
+        members = self.workers.members.values()
+        zones: dict[str, Counter[str]] = {}
+        for worker in members:
+            zones.setdefault(worker.member.zone, Counter())[worker.member.health.value] += 1
+        unhealthy = [
+            worker for worker in members if worker.member.health is not WorkerHealth.HEALTHY
+        ]
+        return {
+            "at_ms": now_ms,
+            **quorum.to_json(),
+            "counts": dict(sum(zones.values(), Counter())),
+            "zones": {zone: dict(counts) for zone, counts in sorted(zones.items())},
+            "workers": {
+                worker.member.name: worker.case(now_ms) for worker in unhealthy[:UNHEALTHY_MAX]
+            },
+            "partitions": [worker.to_json() for worker in self.state.partitions.values()],
+            "mode": "read-only" if self.state.read_only else "writable",
+            "reason": event_texts.minority(quorum) if self.state.read_only else "",
+        }
+
+
+def quorum_status(members: Iterable[Member], expect: int) -> QuorumStatus:
+    """How much of a fleet can be reached. expect: its size as set by the operator, 0: count it."""
+    members = list(members)
+    reachable = sum(member.health.reachable for member in members)
+    zones = len({member.zone for member in members})
+    return QuorumStatus(expect or len(members), reachable, zones, expected=expect > 0)

@@ -1,0 +1,120 @@
+"""What gossip says about workers, for the failure detector: events go in, with the time.
+
+A death counts only once it has lasted. After a partition has healed, kinship 0.4 may call a healthy
+member dead until that member hears of it and refutes it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from coordq.coordination.gossip.model import GossipEvent, GossipMember
+
+
+NAME_BYTES_MAX: Final = 64
+CONFIRM_MS: Final = 5000
+"""How long a member must stay dead, or alive, until a conclusion is drawn from it."""
+DETECTION_MS: Final = 10_000
+"""Gossip suspects a crashed member well within this time."""
+FORGET_MS: Final = 60_000
+
+
+@dataclass(slots=True)
+class _Observation:
+    member: GossipMember
+    """As it was when it was last live."""
+    live: bool
+    since_ms: int
+
+
+class GossipView:
+    """The members that gossip reaches, and those that it has lost in the last minute."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, _Observation] = {}
+        self._started_ms: int | None = None
+        self._now_ms = 0
+
+    def update(self, events: Iterable[GossipEvent], now_ms: int) -> None:
+        """Takes the events since the last call. An event of each member must follow events-lost."""
+        self._now_ms = now_ms
+        if self._started_ms is None:
+            self._started_ms = now_ms
+        for event in events:
+            if event.kind == "events-lost":
+                for seen in self._known.values():
+                    self._set_live(seen, live=False)
+            elif event.kind != "broadcast":
+                self._observe(event.member)
+        for name, seen in list(self._known.items()):
+            if not seen.live and now_ms - seen.since_ms > FORGET_MS:
+                del self._known[name]
+
+    def _observe(self, member: GossipMember) -> None:
+        seen = self._known.setdefault(member.name, _Observation(member, member.live, self._now_ms))
+        self._set_live(seen, live=member.live)
+        if member.live:
+            seen.member = member
+
+    def _set_live(self, seen: _Observation, *, live: bool) -> None:
+        if seen.live != live:
+            seen.live, seen.since_ms = live, self._now_ms
+
+    def knows(self, worker: str) -> bool:
+        """Whether a worker is a member, or was one in the last minute."""
+        return member_name(worker) in self._known
+
+    def is_lost(self, worker: str) -> bool:
+        """Whether gossip has not reached a worker for CONFIRM_MS."""
+        seen = self._known.get(member_name(worker))
+        if seen is None:
+            return self._now_ms - (self._started_ms or 0) >= CONFIRM_MS
+        return not seen.live and self._now_ms - seen.since_ms >= CONFIRM_MS
+
+    def is_alive(self, worker: str) -> bool:
+        """Whether gossip has reached a worker for CONFIRM_MS, and does not suspect it."""
+        seen = self._known.get(member_name(worker))
+        if seen is None or not seen.live or seen.member.state != "alive":
+            return False
+        return self._now_ms - seen.since_ms >= CONFIRM_MS
+
+    def is_missed(self, worker: str) -> bool:
+        """Whether gossip suspects a worker, or has lost it in the last minute."""
+        seen = self._known.get(member_name(worker))
+        return seen is not None and (not seen.live or seen.member.state == "suspect")
+
+    def reports_cut_off(self, worker: str) -> bool:
+        """Whether a worker has said that it lacks Redis: so it was heard after that began."""
+        seen = self._known.get(member_name(worker))
+        return seen is not None and seen.member.cut_off
+
+    def is_cut_off(self, worker: str, silence_ms: int) -> bool:
+        """Whether a worker lives that Redis has not heard for `silence_ms`.
+
+        That gossip calls it alive is not enough at first: it may not have noticed a crash yet.
+        """
+        seen = self._known.get(member_name(worker))
+        if seen is None or self.is_lost(worker):
+            return False
+        return seen.member.cut_off or (silence_ms >= DETECTION_MS and self.is_alive(worker))
+
+    def evidence(self, workers: Iterable[str]) -> str:
+        """What gossip adds to a verdict, from "; " on; "" if it knows none of the workers."""
+        known = list(filter(self.knows, workers))
+        silent = sum(map(self.is_missed, known))
+        if not known:
+            return ""
+        if not silent:
+            return "; not missed by gossip so far"
+        return f"; {'' if silent == len(known) else f'{silent} of them '}silent in gossip too"
+
+
+def member_name(name: str) -> str:
+    """The name of a process in gossip: its own; of a very long one the beginning and a hash."""
+    if len(name) <= NAME_BYTES_MAX:
+        return name
+    return f"{name[: NAME_BYTES_MAX - 17]}~{hashlib.sha256(name.encode()).hexdigest()[:16]}"

@@ -1,0 +1,283 @@
+"""The members of the fleet with their health, as the leader keeps them in Redis.
+
+A new leader continues from them. Workers never read them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from enum import StrEnum
+from typing import Any, Final, Literal
+
+from coordq.base.json_fields import JSONFields, parse_object, read_json
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int
+from coordq.engine.call import Argument, Call
+from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
+from coordq.work.worker.agent_stats import whole_or_zero
+
+LEASE_BEATS: Final = 5
+STATE_FIELD: Final = "*detector_state"
+"""The field of HASH members that holds the leader's other state."""
+
+
+class WorkerHealth(StrEnum):
+    """The health of a worker, as the leader judges it."""
+
+    HEALTHY = "healthy"
+    SUSPECT = "suspect"
+    """It has missed heartbeats."""
+    FLAPPING = "flapping"
+    """It sends heartbeats, but has been suspected again and again."""
+    DEAD = "dead"
+    """It has been silent for so long that it counts as crashed."""
+    PARTITIONED = "partitioned"
+    """It went silent together with much of its zone."""
+    CUT_OFF = "cut-off"
+    """Redis does not hear it, but gossip does."""
+
+    @property
+    def reachable(self) -> bool:
+        """Whether it counts as reachable."""
+        return self not in {WorkerHealth.DEAD, WorkerHealth.PARTITIONED, WorkerHealth.CUT_OFF}
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerInfo:
+    """What the leader needs of the info that a worker sends with its heartbeats."""
+
+    zone: str = "-"
+    """Its zone, else its host: workers that are likely to fail together."""
+    beat_ms: int = DEFAULT_BEAT_MS
+    """Its heartbeat interval."""
+    lease_ms: int = DEFAULT_BEAT_MS * LEASE_BEATS
+    incarnation: int = 0
+    """How often it has joined the fleet; 0: unknown."""
+    lost_claims: int = 0
+    """How many claims it has lost since it started."""
+
+
+def read_worker_info(info: bytes) -> WorkerInfo:
+    """Parse a worker's info. Missing or invalid fields get defaults: anybody may write to Redis."""
+    facts = parse_object(info)
+    beat_ms = whole_or_zero(facts.get("beat_ms")) or DEFAULT_BEAT_MS
+    return WorkerInfo(
+        zone=_to_name(facts.get("zone")) or _to_name(facts.get("host")) or "-",
+        beat_ms=beat_ms,
+        lease_ms=whole_or_zero(facts.get("lease_ms")) or beat_ms * LEASE_BEATS,
+        incarnation=whole_or_zero(facts.get("incarnation")),
+        lost_claims=whole_or_zero(facts.get("lost")),
+    )
+
+
+def _to_name(value: Any) -> str:
+    return "-".join(str(value).split())[:100] if isinstance(value, str) else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Member(JSONFields):
+    """A worker that belongs to the fleet."""
+
+    JSON_HIDDEN = ("name",)
+
+    name: str
+    zone: str
+    health: WorkerHealth
+    since_ms: int
+    """When it got its present health, in milliseconds since 1970, by the clock of Redis."""
+    last_beat_ms: int
+    """Its last heartbeat when this was stored."""
+    joined_ms: int
+    beat_ms: int
+    """Its heartbeat interval."""
+    lease_ms: int
+    incarnation: int
+    lost_claims: int
+    penalty: float = 0.0
+    """Its flap penalty at `since_ms`, see `FlapDamper`."""
+
+    @property
+    def restart_key(self) -> str:
+        """What it has in common with the worker that replaces it after a restart."""
+        return f"{self.zone} {self.name.rpartition('.')[0]}"
+
+
+def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -> Member:
+    """A member for a worker that joins or rejoins."""
+    return Member(
+        name=name,
+        zone=info.zone,
+        health=WorkerHealth.HEALTHY,
+        since_ms=now_ms,
+        last_beat_ms=last_beat_ms,
+        joined_ms=now_ms,
+        beat_ms=info.beat_ms,
+        lease_ms=info.lease_ms,
+        incarnation=info.incarnation,
+        lost_claims=info.lost_claims,
+    )
+
+
+def read_member(name: str, text: bytes) -> Member | None:
+    """Parse a field of HASH members; None when coordq did not write it."""
+    try:
+        facts = read_json(text)
+        penalty = check_shape(float(facts.pop("penalty", 0)), float)
+        zone, health = str(facts.pop("zone")), WorkerHealth(facts.pop("health"))
+        numbers = {key: read_int(facts[key]) for key in _WHOLE_FIELDS}
+        return Member(name=name, zone=zone, health=health, penalty=penalty, **numbers)
+    except READ_ERRORS:
+        return None
+
+
+_WHOLE_FIELDS: Final = tuple(one.name for one in fields(Member) if one.type == "int")
+
+Verb = Literal["add", "set", "dead", "drop"]
+
+
+@dataclass(frozen=True, slots=True)
+class MemberChange:
+    """A change of the stored member list."""
+
+    verb: Verb
+    """add a member; set its health; dead: set it, and delete the worker from Redis unless it has
+    sent a heartbeat since; drop the member."""
+    member: Member
+
+
+@dataclass(frozen=True, slots=True)
+class FleetPolicy:
+    """Settings of the operator."""
+
+    expected_size: int = 0
+    """How many workers the fleet has; 0: they are counted."""
+    writable: bool = False
+    """Whether the fleet stays writable until it has been complete again."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetSnapshot:
+    """The heartbeats of all workers at one moment. Times are by the clock of Redis."""
+
+    now_ms: int
+    last_read_ms: int
+    """When a leader last read the heartbeats before; 0: never."""
+    grace_ms: int
+    """Above 0: workers noticed an outage of Redis, and no lease expires for this long."""
+    member_count: int
+    """How many members are stored."""
+    beats: dict[str, int]
+    """By worker: its last heartbeat."""
+    worker_infos: dict[str, WorkerInfo] = field(default_factory=dict)
+    """Of the requested workers."""
+    policy: FleetPolicy = field(default_factory=FleetPolicy)
+
+
+def read_heartbeats(
+    epoch: int, *, last_read_ms: int = 0, wanted: Sequence[str] = ()
+) -> Call[FleetSnapshot]:
+    """Read all heartbeats. Raises StaleEpoch.
+
+    last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
+    workers whose info is needed.
+    """
+    return Call("supervisor/read_heartbeats", 0, (epoch, last_read_ms, *wanted), _read_snapshot)
+
+
+def _read_snapshot(reply: Any) -> FleetSnapshot:
+    now_ms, seen_ms, grace_ms, known, beats, infos, expect, writable = reply
+    return FleetSnapshot(
+        now_ms=now_ms,
+        last_read_ms=seen_ms,
+        grace_ms=grace_ms,
+        member_count=known,
+        beats=read_beats(beats),
+        worker_infos={
+            infos[at].decode(): read_worker_info(infos[at + 1]) for at in range(0, len(infos), 2)
+        },
+        policy=FleetPolicy(expect, writable == 1),
+    )
+
+
+def read_beats(flat: list[bytes]) -> dict[str, int]:
+    """The last heartbeat by worker, from a ZRANGE with scores."""
+    return {flat[at].decode(): int(float(flat[at + 1])) for at in range(0, len(flat), 2)}
+
+
+def update_members(
+    epoch: int, changes: Iterable[MemberChange], *, detector_state: str = ""
+) -> Call[dict[str, str]]:
+    """Store changes of the member list. Raises StaleEpoch.
+
+    Returns by worker: "ok"; "alive", it has sent a heartbeat, so it is not dead; "unknown",
+    somebody has forgotten it.
+
+    detector_state: JSON of the leader's other state, "" to leave it as it is.
+    """
+    changes = list(changes)
+    args: list[Argument] = [epoch, detector_state]
+    for change in changes:
+        text = json.dumps(change.member.to_json(), separators=(",", ":"))
+        args += [change.verb, change.member.name, change.member.last_beat_ms, text]
+
+    def read(reply: Any) -> dict[str, str]:
+        answers = zip(changes, reply, strict=True)
+        return {change.member.name: answer.decode() for change, answer in answers}
+
+    return Call("supervisor/update_members", 0, tuple(args), read)
+
+
+def forget_on_shard(shard: int, epoch: int, last_beats: Mapping[str, int]) -> Call[int]:
+    """Delete dead workers from another shard unless it has heard them since. Raises StaleEpoch.
+
+    heard: by worker, its last heartbeat in ms. Returns how many were deleted.
+    """
+    args: list[Argument] = [epoch]
+    for name, last_seen_ms in last_beats.items():
+        args += [name, last_seen_ms]
+    return Call("supervisor/forget_on_shard", shard, tuple(args), int)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberList:
+    """The stored member list."""
+
+    members: dict[str, Member]
+    names: tuple[str, ...]
+    """All fields, also those that cannot be read."""
+    detector_state: bytes
+    """The leader's other state: JSON, or empty."""
+
+
+def read_members(flat: list[bytes]) -> MemberList:
+    """Parse HASH members, from an HGETALL."""
+    fields = {flat[at].decode(): flat[at + 1] for at in range(0, len(flat), 2)}
+    detector_state = fields.pop(STATE_FIELD, b"")
+    texts = {name: text for name, text in fields.items() if name[:1] != "*"}
+    read = (read_member(name, text) for name, text in texts.items())
+    members = {member.name: member for member in read if member is not None}
+    return MemberList(members, tuple(texts), detector_state)
+
+
+def forget_worker(shard: int, worker: str, silence_ms: int) -> Call[str]:
+    """Delete a worker from a shard, but not its claims.
+
+    Returns "forgotten"; "alive" when it sent a heartbeat less than `silence_ms` ago, and nothing
+    was changed; "unknown" when the shard does not know it.
+    """
+    return Call(
+        "supervisor/forget_worker", shard, (worker, silence_ms), lambda reply: reply.decode()
+    )
+
+
+def set_fleet_policy(
+    name: Literal["expect", "writable"], value: int, *, epoch: int | None = None
+) -> Call[None]:
+    """Change a setting of the operator; 0 resets it.
+
+    epoch: the leader's, which resets `writable` once the fleet is complete; None for an operator.
+    Raises StaleEpoch.
+    """
+    args = ("" if epoch is None else epoch, name, value)
+    return Call("supervisor/set_fleet_policy", 0, args, lambda _: None)

@@ -1,0 +1,195 @@
+"""A network partition: who was cut off, who returned, and what each side did meanwhile."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.base.wording import join_names, pluralize
+from coordq.fleet.supervisor.membership.member_list import Member
+
+SETTLE_BEATS: Final = 2
+"""How many beats after the last return the returned workers have reported their lost claims."""
+SETTLE_LEAST_MS: Final = 1000
+STRAGGLE_MS: Final = 10_000
+"""How long after the last return a worker that is still missing counts as crashed, if at least half
+are back."""
+
+
+@dataclass(frozen=True, slots=True)
+class CounterSnapshot:
+    """Sums of the counters of all queues at one moment."""
+
+    enqueued: int = 0
+    succeeded: int = 0
+    reclaimed: int = 0
+
+    def since(self, before: CounterSnapshot) -> CounterSnapshot:
+        """The difference to an earlier snapshot; counters that a failover rolled back count 0."""
+        return CounterSnapshot(
+            max(0, self.enqueued - before.enqueued),
+            max(0, self.succeeded - before.succeeded),
+            max(0, self.reclaimed - before.reclaimed),
+        )
+
+
+@dataclass(slots=True)
+class Partition:
+    """A zone that is cut off, and its workers."""
+
+    zone: str
+    since_ms: int
+    """The last heartbeat before the cut."""
+    missing: set[str]
+    lost_claims_before: dict[str, int]
+    """By worker: how many claims it had lost before the cut."""
+    returned: dict[str, int] = field(default_factory=dict)
+    """By returned worker: how many claims it has lost since the cut."""
+    returned_ms: int = 0
+    """When the last worker returned."""
+    crashed: list[str] = field(default_factory=list)
+    """Workers that crashed meanwhile, or that an operator has forgotten."""
+    counters: CounterSnapshot | None = None
+    """The counters when the partition was detected."""
+
+    def add_worker(self, member: Member) -> None:
+        """Add a worker that is cut off."""
+        self.missing.add(member.name)
+        self.returned.pop(member.name, None)
+        self.lost_claims_before[member.name] = member.lost_claims
+
+    def mark_returned(self, name: str, now_ms: int) -> None:
+        """Note that a worker is back; others are ignored."""
+        if name not in self.missing:
+            return
+        self.missing.discard(name)
+        self.returned.setdefault(name, 0)
+        self.returned_ms = now_ms
+
+    def set_lost_claims(self, name: str, lost: int) -> None:
+        """Note how many claims a returned worker has lost since it started."""
+        if name in self.returned:
+            self.returned[name] = max(
+                self.returned[name], lost - self.lost_claims_before.get(name, 0)
+            )
+
+    def mark_crashed(self, name: str) -> None:
+        """Note that a worker will not return: it has crashed, or was forgotten."""
+        if name in self.missing:
+            self.missing.discard(name)
+            self.crashed.append(name)
+
+    def remove(self, name: str) -> None:
+        """Remove a worker that was not cut off after all."""
+        self.missing.discard(name)
+        self.lost_claims_before.pop(name, None)
+
+    def settled(self, now_ms: int, *, beat_ms: int) -> bool:
+        """Whether nobody is missing, and all have had time to report their lost claims."""
+        return not self.missing and now_ms - self.returned_ms >= _settle_ms(beat_ms)
+
+    def stragglers(self, now_ms: int, *, beat_ms: int) -> set[str]:
+        """Workers that count as crashed, because most of their zone returned long ago."""
+        wait_ms = max(STRAGGLE_MS, 5 * beat_ms)
+        most_are_back = self.returned and len(self.returned) >= len(self.missing)
+        if not most_are_back or now_ms - self.returned_ms < wait_ms:
+            return set()
+        return set(self.missing)
+
+    def report(self, now_ms: int, *, counters: CounterSnapshot, refused: int) -> str:
+        """The text of the event `partition-healed`.
+
+        counters: the counters now. refused: how many late finishes were refused.
+        """
+        workers = f"{pluralize(len(self.returned), 'worker')} rejoined"
+        workers += f" ({join_names(sorted(self.returned))})" if self.returned else ""
+        workers += f", {join_names(sorted(self.crashed))} did not" if self.crashed else ""
+        done = counters.since(self.counters or counters)
+        lasted = format_duration((self.returned_ms or now_ms) - self.since_ms)
+        return (
+            f"cut off for {lasted}: {workers}; "
+            f"meanwhile {pluralize(done.enqueued, 'task')} enqueued, {done.succeeded} succeeded "
+            f"and {done.reclaimed} reclaimed; the zone lost "
+            f"{pluralize(sum(self.returned.values()), 'claim')}, and "
+            f"{pluralize(refused, 'late finish')} refused"
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """The fields as `from_json` reads them."""
+        counters = self.counters
+        return {
+            "zone": self.zone,
+            "since_ms": self.since_ms,
+            "missing": sorted(self.missing),
+            "returned": self.returned,
+            "returned_ms": self.returned_ms,
+            "lost_claims_before": self.lost_claims_before,
+            "crashed": self.crashed,
+            "counters": [counters.enqueued, counters.succeeded, counters.reclaimed]
+            if counters
+            else None,
+        }
+
+    @classmethod
+    def from_json(cls, facts: dict[str, Any]) -> Partition:
+        """A partition out of its JSON."""
+        counters = facts["counters"]
+        return cls(
+            zone=str(facts["zone"]),
+            since_ms=int(facts["since_ms"]),
+            missing=set(facts["missing"]),
+            lost_claims_before={
+                str(name): int(n) for name, n in facts["lost_claims_before"].items()
+            },
+            returned={str(name): int(lost) for name, lost in facts["returned"].items()},
+            returned_ms=int(facts["returned_ms"]),
+            crashed=[str(name) for name in facts["crashed"]],
+            counters=CounterSnapshot(*counters) if counters else None,
+        )
+
+
+def _settle_ms(beat_ms: int) -> int:
+    return max(SETTLE_LEAST_MS, SETTLE_BEATS * beat_ms)
+
+
+@dataclass(slots=True)
+class DetectorState:
+    """What the leader stores for the next one, besides the members."""
+
+    partitions: dict[str, Partition] = field(default_factory=dict)
+    """By zone."""
+    read_only: bool = False
+    """Whether a leader has made the fleet read-only."""
+    replicated: bool = False
+    """Whether Redis had replicas when the fleet was last complete."""
+    server: str = ""
+    """The run id of the Redis that answered last."""
+
+    def dump(self) -> str:
+        """As JSON text, which `read_detector_state` reads."""
+        facts = {
+            "partitions": [partition.to_json() for partition in self.partitions.values()],
+            "stopped": self.read_only,
+            "replicated": self.replicated,
+            "server": self.server,
+        }
+        return json.dumps(facts, separators=(",", ":"), sort_keys=True)
+
+
+def read_detector_state(text: bytes) -> DetectorState:
+    """The stored state; an empty one when coordq did not write it."""
+    try:
+        facts = read_json(text or b"{}")
+        partitions = [Partition.from_json(one) for one in facts.get("partitions", [])]
+        return DetectorState(
+            {partition.zone: partition for partition in partitions},
+            read_only=bool(facts.get("stopped")),
+            replicated=bool(facts.get("replicated")),
+            server=str(facts.get("server", "")),
+        )
+    except READ_ERRORS:
+        return DetectorState()

@@ -1,0 +1,225 @@
+"""The status of the fleet: leader, workers with their health, and whether it is read-only.
+
+Health is what the leader has stored. Without a leader the same functions judge the heartbeats at
+this moment, so that there is always an answer.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from coordq.base.json_fields import JSONFields
+from coordq.engine.call import Call
+from coordq.fleet.supervisor.calls import Leader, LeadershipStatus, SupervisorInfo
+from coordq.fleet.supervisor.membership.failure_detector import quorum_status
+from coordq.fleet.supervisor.membership.member_list import (
+    FleetPolicy,
+    Member,
+    MemberList,
+    WorkerHealth,
+    WorkerInfo,
+    new_member,
+    read_beats,
+    read_members,
+    read_worker_info,
+)
+from coordq.fleet.supervisor.membership.partition import Partition, read_detector_state
+from coordq.fleet.supervisor.membership.quorum import QuorumStatus
+from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker
+from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
+
+
+@dataclass(frozen=True, slots=True)
+class FleetData:
+    """What Redis holds about the workers of a fleet."""
+
+    now_ms: int
+    beats: dict[str, int]
+    worker_infos: dict[str, WorkerInfo]
+    member_list: MemberList
+    policy: FleetPolicy
+    read_only: ReadOnlyMode | None
+
+
+def get_members() -> Call[FleetData]:
+    """Read everything about the workers of the fleet."""
+
+    def read(reply: Any) -> FleetData:
+        now_ms, beats, infos, stored, expect, writable, readonly = reply
+        return FleetData(
+            now_ms=now_ms,
+            beats=read_beats(beats),
+            worker_infos={
+                infos[at].decode(): read_worker_info(infos[at + 1])
+                for at in range(0, len(infos), 2)
+            },
+            member_list=read_members(stored),
+            policy=FleetPolicy(expect, writable == 1),
+            read_only=parse_read_only(readonly),
+        )
+
+    return Call("supervisor/get_members", 0, (), read)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerStatus(JSONFields):
+    """One worker."""
+
+    name: str
+    zone: str
+    health: WorkerHealth
+    silence_ms: int
+    phi: float
+    """How suspicious its silence is, from 0 to 99."""
+    incarnation: int
+    """How often it has joined the fleet; 0: unknown."""
+    beat_ms: int
+    """Its heartbeat interval."""
+    since_ms: int
+    """When it got its present health."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetStatus:
+    """The fleet at one moment."""
+
+    now_ms: int
+    leader: Leader | None
+    """None: nobody leads, and the health of workers was judged by this client."""
+    supervisors: tuple[SupervisorInfo, ...]
+    workers: tuple[WorkerStatus, ...]
+    quorum: QuorumStatus
+    read_only: ReadOnlyMode | None
+    """Who made the fleet read-only; None when it accepts tasks."""
+    kept_writable: bool
+    """Whether the operator keeps the fleet writable until it has been complete again."""
+    partitions: tuple[Partition, ...]
+    groups: tuple[dict[str, Any], ...] = ()
+    """The groups of `coordq fleet up`, as each spawner reports them."""
+    rates: dict[str, Any] = field(default_factory=dict)
+    """What the leader's metrics aggregator measured last; empty without one."""
+    consensus: str | None = None
+    """The consensus store that elects the leaders, without its password; None in lease mode."""
+
+    @property
+    def election_mode(self) -> str:
+        """How leaders are elected, in a few words."""
+        return f"consensus store {self.consensus}" if self.consensus else "lease mode (Redis)"
+
+    @property
+    def zones(self) -> dict[str, dict[str, int]]:
+        """By zone: how many workers have which health."""
+        zones: dict[str, Counter[str]] = {}
+        for worker in self.workers:
+            zones.setdefault(worker.zone, Counter())[worker.health.value] += 1
+        return {zone: dict(zones[zone]) for zone in sorted(zones)}
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        return {
+            "now_ms": self.now_ms,
+            "leader": _leader(self.leader, self.now_ms),
+            "consensus": self.consensus,
+            "supervisors": [
+                {"name": one.name, "last_seen_ms": one.last_seen_ms, **one.info}
+                for one in self.supervisors
+            ],
+            "workers": [worker.to_json() for worker in self.workers],
+            "zones": self.zones,
+            **self.quorum.to_json(),
+            "mode": "writable" if self.read_only is None else "read-only",
+            "read_only": None if self.read_only is None else self.read_only.to_json(),
+            "kept_writable": self.kept_writable,
+            "partitions": [partition.to_json() for partition in self.partitions],
+            "groups": list(self.groups),
+            "rates": self.rates,
+        }
+
+
+def _leader(leader: Leader | None, now_ms: int) -> dict[str, Any] | None:
+    if leader is None:
+        return None
+    return {
+        "name": leader.name,
+        "epoch": leader.epoch,
+        "since_ms": leader.since_ms,
+        "led_ms": max(0, now_ms - leader.since_ms),
+        "lease_left_ms": leader.lease_left_ms,
+        "settings": leader.settings,
+    }
+
+
+def build_status(
+    data: FleetData,
+    leadership: LeadershipStatus,
+    *,
+    groups: tuple[dict[str, Any], ...] = (),
+    reports: Mapping[str, dict[str, Any]] | None = None,
+) -> FleetStatus:
+    """Build the status from what Redis holds. reports: by name, see `leader_reports`."""
+    members = _members(data)
+    workers = [_with_health(member, data, led=leadership.leader is not None) for member in members]
+    reports_by_name = reports or {}
+    reported = reports_by_name.get("fleet", {}).get("workers")
+    reported = reported if isinstance(reported, dict) else {}
+    return FleetStatus(
+        now_ms=data.now_ms,
+        leader=leadership.leader,
+        supervisors=leadership.supervisors,
+        workers=tuple(_worker(one, data.now_ms, reported) for one in workers),
+        quorum=quorum_status([one.member for one in workers], data.policy.expected_size),
+        read_only=data.read_only,
+        kept_writable=data.policy.writable,
+        partitions=tuple(read_detector_state(data.member_list.detector_state).partitions.values()),
+        groups=groups,
+        rates=reports_by_name.get("rates", {}),
+    )
+
+
+def _members(data: FleetData) -> list[Member]:
+    """The stored members, and workers that no leader has seen yet."""
+    members = []
+    for name in sorted(data.member_list.members.keys() | data.worker_infos.keys()):
+        member = data.member_list.members.get(name)
+        last_seen_ms = data.beats.get(name)
+        info = data.worker_infos.get(name)
+        given_up = member is not None and not member.health.reachable
+        back = given_up and info is not None and last_seen_ms is not None
+        if member is not None and not back and (last_seen_ms is not None or given_up):
+            members.append(member)
+        elif info is not None and last_seen_ms is not None:
+            members.append(new_member(name, info, now_ms=data.now_ms, last_beat_ms=last_seen_ms))
+    return members
+
+
+def _with_health(member: Member, data: FleetData, *, led: bool) -> TrackedWorker:
+    """A worker with its last heartbeat; without a leader it is judged here."""
+    one = TrackedWorker(member)
+    one.last_seen_ms = data.beats.get(member.name, member.last_beat_ms)
+    if not led and member.health.reachable:
+        suspect_ms, dead_ms = one.limits
+        silence_ms = one.silence_ms(data.now_ms)
+        health = one.health_while_beating
+        if silence_ms >= suspect_ms:
+            health = WorkerHealth.DEAD if silence_ms >= dead_ms else WorkerHealth.SUSPECT
+        one.set_health(health, data.now_ms)
+    return one
+
+
+def _worker(one: TrackedWorker, now_ms: int, reported: Mapping[str, Any]) -> WorkerStatus:
+    member, silence_ms = one.member, max(0, one.silence_ms(now_ms))
+    report = reported.get(member.name)
+    phi = report.get("phi") if isinstance(report, dict) else None
+    return WorkerStatus(
+        name=member.name,
+        zone=member.zone,
+        health=member.health,
+        silence_ms=silence_ms,
+        phi=float(phi) if isinstance(phi, int | float) else round(one.history.phi(silence_ms), 1),
+        incarnation=member.incarnation,
+        beat_ms=member.beat_ms,
+        since_ms=member.since_ms,
+    )

@@ -1,0 +1,175 @@
+"""The members as the failure detector tracks them, and changes that Redis does not have yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from coordq.fleet.supervisor.membership.failure_classification import SilentWorker
+from coordq.fleet.supervisor.membership.member_list import Member, MemberChange, Verb, WorkerHealth
+from coordq.fleet.supervisor.membership.phi_accrual import FlapDamper, HeartbeatHistory
+
+
+class TrackedWorker:
+    """A worker with its heartbeat history."""
+
+    __slots__ = (
+        "flap_damper",
+        "history",
+        "judge_from_ms",
+        "last_seen_ms",
+        "member",
+        "silence_from_ms",
+    )
+
+    def __init__(self, member: Member) -> None:
+        self.member = member
+        self.last_seen_ms = member.last_beat_ms
+        """Its last heartbeat."""
+        self.silence_from_ms = 0
+        """Silence before this moment does not count."""
+        self.judge_from_ms = 0
+        """The worker is not judged before this moment."""
+        self.history = HeartbeatHistory(member.beat_ms)
+        self.flap_damper = FlapDamper(
+            member.penalty, member.since_ms, flapping=member.health is WorkerHealth.FLAPPING
+        )
+
+    def silence_ms(self, now_ms: int) -> int:
+        """How long it has been silent, apart from the time in which nobody could be heard."""
+        return now_ms - max(self.last_seen_ms, self.silence_from_ms)
+
+    @property
+    def limits(self) -> tuple[float, float]:
+        """The lengths of silence after which it is suspected, and dead, in ms."""
+        history = self.history
+        if self.flap_damper.flapping:
+            return history.suspect_latest_ms, history.dead_latest_ms
+        return history.suspect_ms, history.dead_ms
+
+    def set_health(self, health: WorkerHealth, now_ms: int) -> None:
+        """Set its health, and since when."""
+        self.member = replace(
+            self.member,
+            health=health,
+            since_ms=now_ms,
+            penalty=round(self.flap_damper.penalty(now_ms), 2),
+        )
+
+    @property
+    def health_while_beating(self) -> WorkerHealth:
+        """The health of a worker that sends heartbeats: flapping or healthy."""
+        return WorkerHealth.FLAPPING if self.flap_damper.flapping else WorkerHealth.HEALTHY
+
+    def to_silent_worker(self, now_ms: int) -> SilentWorker:
+        """Its silence, for `classify`."""
+        silence_ms = self.silence_ms(now_ms)
+        return SilentWorker(
+            name=self.member.name,
+            zone=self.member.zone,
+            last_seen_ms=self.last_seen_ms,
+            silence_ms=silence_ms,
+            beat_ms=self.history.beat_ms,
+            phi=self.history.phi(silence_ms),
+            dead=silence_ms >= self.limits[1],
+            overdue=silence_ms >= self.history.dead_latest_ms,
+        )
+
+    def case(self, now_ms: int) -> dict[str, Any]:
+        """Its health as plain JSON."""
+        silence_ms = self.silence_ms(now_ms)
+        return {
+            "health": self.member.health.value,
+            "zone": self.member.zone,
+            "silent_ms": silence_ms,
+            "phi": round(self.history.phi(silence_ms), 1),
+            "since_ms": self.member.since_ms,
+        }
+
+
+class TrackedWorkers:
+    """All members. Changes are collected until Redis has stored them."""
+
+    def __init__(self) -> None:
+        self.members: dict[str, TrackedWorker] = {}
+        self._stored: set[str] = set()
+        self._changes: dict[str, tuple[Verb, Member]] = {}
+
+    @property
+    def stored(self) -> int:
+        """How many workers the stored member list should have."""
+        return len(self._stored)
+
+    @property
+    def reachable(self) -> list[TrackedWorker]:
+        """Workers that are neither dead nor cut off."""
+        return [worker for worker in self.members.values() if worker.member.health.reachable]
+
+    def recall(self, members: Mapping[str, Member], names: Iterable[str]) -> list[str]:
+        """Take over the stored member list.
+
+        names: all fields of the HASH, also unreadable ones. Returns the members that are no longer
+        stored.
+        """
+        self._stored = set(names)
+        gone = []
+        for name in list(self.members):
+            verb, _ = self._changes.get(name, ("", None))
+            if name not in self._stored and verb != "add":
+                gone.append(name)
+                del self.members[name]
+                self._changes.pop(name, None)
+        for name, member in members.items():
+            self.members.setdefault(name, TrackedWorker(member))
+        return gone
+
+    def is_new(self, name: str) -> bool:
+        """Whether a worker is not stored as a member yet."""
+        return name not in self._stored
+
+    def add(self, member: Member) -> None:
+        """Add a member."""
+        self.members[member.name] = TrackedWorker(member)
+        self._changes[member.name] = ("add", member)
+
+    def put(
+        self, worker: TrackedWorker, health: WorkerHealth, now_ms: int, *, verb: Verb = "set"
+    ) -> None:
+        """Change the health of a worker."""
+        worker.set_health(health, now_ms)
+        self.members[worker.member.name] = worker
+        planned, _ = self._changes.get(worker.member.name, ("", None))
+        keep: Verb = "add" if planned == "add" and verb == "set" else verb
+        if planned == "dead" and not health.reachable:
+            keep = "dead"  # it is not unregistered yet
+        self._changes[worker.member.name] = (keep, worker.member)
+
+    def remove(self, name: str) -> None:
+        """Remove a member."""
+        self._changes[name] = ("drop", self.members.pop(name).member)
+
+    def changes(self) -> list[MemberChange]:
+        """Changes that are not stored yet."""
+        return [MemberChange(verb, member) for verb, member in self._changes.values()]
+
+    def confirm(self, answers: Mapping[str, str]) -> tuple[list[str], list[str]]:
+        """Take the replies to `changes` into account.
+
+        Returns which workers are alive after all, and which somebody else has forgotten.
+        """
+        alive, unknown = [], []
+        for name, answer in answers.items():
+            verb, _ = self._changes.pop(name)
+            if answer == "alive":
+                alive.append(name)
+            elif answer == "unknown":
+                self._stored.discard(name)
+                unknown.append(name)
+            elif verb == "drop":
+                self._stored.discard(name)
+            elif verb == "add":
+                self._stored.add(name)
+        for name in unknown:
+            self.members.pop(name, None)
+        return alive, unknown

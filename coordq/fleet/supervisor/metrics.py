@@ -1,0 +1,284 @@
+"""Rates, utilization, latencies and overhead of the fleet, from counters that only grow.
+
+The difference of two readings is what happened in between. Sums decay, so that what is a minute old
+counts a third: a rate is the decayed sum of events divided by the decayed sum of time, which is
+right from the second reading on.
+
+No clock and no I/O. docs/agents/fleet.md explains each figure.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordq.work.worker import agent_stats
+from coordq.work.worker.agent_stats import whole_or_zero as _whole
+
+WINDOW_S: Final = 60.0
+COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "reclaimed")
+"""The counters of a queue."""
+ENDINGS: Final = ("succeeded", "failed", "cancelled")
+PERCENTILES: Final = (50, 95, 99)
+_WORKER_COUNTERS: Final = ("held_ms", "worked_ms", "succeeded", "failed")
+_AGENT_COUNTERS: Final = ("succeeded", "failed", "worked_ms")
+_BUCKETS_MAX: Final = 64
+
+
+@dataclass(slots=True)
+class DecayingSum:
+    """Decaying sums of a queue, worker, agent or the fleet, over about a minute."""
+
+    elapsed_s: float = 0.0
+    sums: dict[str, float] = field(default_factory=dict)
+    waits: list[float] = field(default_factory=list)
+    runs: list[float] = field(default_factory=list)
+
+    def decay(self, elapsed_s: float) -> None:
+        """Let the sums decay."""
+        share = math.exp(-elapsed_s / WINDOW_S)
+        self.elapsed_s = self.elapsed_s * share + elapsed_s
+        self.sums = {name: amount * share for name, amount in self.sums.items()}
+        self.waits = [amount * share for amount in self.waits]
+        self.runs = [amount * share for amount in self.runs]
+
+    def add(self, what: CounterDelta) -> None:
+        """Add what was counted since the last reading."""
+        for name, amount in what.sums.items():
+            self.sums[name] = self.sums.get(name, 0.0) + amount
+        self.waits = _sum_lists(self.waits, what.waits)
+        self.runs = _sum_lists(self.runs, what.runs)
+
+    def rate(self, *names: str) -> float:
+        """Events per second, for the given counters together."""
+        amount = sum(self.sums.get(name, 0.0) for name in names)
+        return round(amount / self.elapsed_s, 2) if self.elapsed_s else 0.0
+
+    def overhead(self) -> float | None:
+        """The percentage of the time of occupied slots in which no handler ran."""
+        held_ms = self.sums.get("held_ms", 0.0)
+        if held_ms < 1:
+            return None
+        return _percent(held_ms - self.sums.get("worked_ms", 0.0), held_ms)
+
+    def worked(self) -> float | None:
+        """The percentage of the time of all slots in which a handler ran."""
+        whole_ms = self.sums.get("slots_ms", 0.0)
+        return _percent(self.sums.get("worked_ms", 0.0), whole_ms) if whole_ms else None
+
+
+@dataclass(frozen=True, slots=True)
+class CounterDelta:
+    """By how much counters have grown."""
+
+    sums: dict[str, float]
+    waits: Sequence[float] = ()
+    runs: Sequence[float] = ()
+
+
+def _sum_lists(left: Sequence[float], right: Sequence[float]) -> list[float]:
+    long, short = (left, right) if len(left) >= len(right) else (right, left)
+    return [*(a + b for a, b in zip(long, short, strict=False)), *long[len(short) :]]
+
+
+def _percent(part: float, whole: float) -> float:
+    return round(min(100.0, max(0.0, 100 * part / whole)), 1)
+
+
+def percentile_ms(counts: Sequence[float], percent: float) -> float | None:
+    """A percentile of a histogram, in milliseconds; None when it is empty.
+
+    Bucket n holds what took less than 2**n microseconds. Values are interpolated within a bucket,
+    so the result is right within a factor of two.
+    """
+    total = sum(counts)
+    if total <= 0:
+        return None
+    wanted, passed = total * percent / 100, 0.0
+    for at, amount in enumerate(counts):
+        if amount and passed + amount >= wanted:
+            low, high = (1 << at) >> 1, 1 << at  # the first holds 0 only
+            return round((low + (high - low) * (wanted - passed) / amount) / 1000, 3)
+        passed += amount
+    return round((1 << len(counts)) / 1000, 3)
+
+
+def _percentiles(counts: Sequence[float]) -> dict[str, float | None]:
+    return {f"p{percent}": percentile_ms(counts, percent) for percent in PERCENTILES}
+
+
+class RateMeter:
+    """Calculates rates from one reading to the next."""
+
+    def __init__(self) -> None:
+        self._fleet = DecayingSum()
+        self._queues: dict[str, DecayingSum] = {}
+        self._workers: dict[str, DecayingSum] = {}
+        self._agents: dict[str, DecayingSum] = {}
+        self._last_queues: dict[str, dict[str, int]] = {}
+        self._last_workers: dict[str, Mapping[str, Any]] = {}
+        self._at_s: float | None = None
+
+    def update(
+        self,
+        at_s: float,
+        queues: Mapping[str, Mapping[str, int]],
+        workers: Mapping[str, Mapping[str, Any]],
+    ) -> dict[str, Any]:
+        """Take a reading, and return the metrics as plain JSON.
+
+        at_s: a monotonic clock. queues: counters by name. workers: infos by name.
+        """
+        before_s, self._at_s = self._at_s, at_s
+        first = before_s is None
+        elapsed_s = 0.0 if before_s is None else max(0.0, at_s - before_s)
+        self._fleet.decay(elapsed_s)
+        _update_names(self._queues, queues, elapsed_s, unseen_s=elapsed_s)
+        _update_names(self._workers, workers, elapsed_s)
+        for name, counters in queues.items():
+            growth = _queue_growth(counters, counters if first else self._last_queues.get(name, {}))
+            self._queues[name].add(growth)
+            self._fleet.add(CounterDelta({f"queue {key}": n for key, n in growth.sums.items()}))
+        for name, info in workers.items():
+            growth = _worker_growth(info, self._last_workers.get(name), elapsed_s)
+            self._workers[name].add(growth)
+            self._fleet.add(growth)
+        self._update_agents(workers, elapsed_s)
+        self._last_queues = {name: dict(counters) for name, counters in queues.items()}
+        self._last_workers = dict(workers)
+        return self._metrics()
+
+    def _update_agents(self, workers: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
+        """Update the sums of agents; new ones were counted since the last reading."""
+        seen = {
+            name
+            for info in workers.values()
+            for name in (*agent_stats.roles(info), *agent_stats.counts(info))
+        }
+        _update_names(self._agents, seen, elapsed_s, unseen_s=elapsed_s)
+        for worker, info in workers.items():
+            for name, growth in _agent_growth(info, self._last_workers.get(worker)).items():
+                self._agents[name].add(growth)
+
+    def _metrics(self) -> dict[str, Any]:
+        fleet = self._fleet
+        slots = sum(slots_of(info) for info in self._last_workers.values())
+        busy = sum(_whole(info.get("running")) for info in self._last_workers.values())
+        return {
+            "window_s": WINDOW_S,
+            **{f"{name}_s": fleet.rate(f"queue {name}") for name in COUNTERS},
+            "ended_s": fleet.rate(*(f"queue {name}" for name in ENDINGS)),
+            "busy": busy,
+            "slots": slots,
+            "busy_percent": _percent(busy, slots) if slots else None,
+            "worked_percent": fleet.worked(),
+            "overhead_percent": fleet.overhead(),
+            "wait_ms": _percentiles(fleet.waits),
+            "run_ms": _percentiles(fleet.runs),
+            "queues": {name: self._queue_facts(name) for name in sorted(self._queues)},
+            "workers": {name: self._worker_facts(name) for name in sorted(self._workers)},
+            "agents": {name: _agent_facts(self._agents[name]) for name in sorted(self._agents)},
+        }
+
+    def _queue_facts(self, name: str) -> dict[str, Any]:
+        one = self._queues[name]
+        rates = {f"{counter}_s": one.rate(counter) for counter in COUNTERS}
+        return {**rates, "ended_s": one.rate(*ENDINGS)}
+
+    def _worker_facts(self, name: str) -> dict[str, Any]:
+        one, info = self._workers[name], self._last_workers[name]
+        return {
+            "ended_s": one.rate("succeeded", "failed"),
+            "busy": _whole(info.get("running")),
+            "slots": slots_of(info),
+            "worked_percent": one.worked(),
+            "overhead_percent": one.overhead(),
+            "wait_p95_ms": percentile_ms(one.waits, 95),
+            "run_p95_ms": percentile_ms(one.runs, 95),
+        }
+
+
+def _agent_facts(one: DecayingSum) -> dict[str, Any]:
+    succeeded, failed = one.sums.get("succeeded", 0.0), one.sums.get("failed", 0.0)
+    return {
+        "ended_s": one.rate("succeeded", "failed"),
+        "success_percent": agent_stats.success_percent(succeeded, failed),
+        "mean_ms": agent_stats.mean_ms(one.sums.get("worked_ms", 0.0), succeeded + failed),
+    }
+
+
+def _update_names(
+    kept: dict[str, DecayingSum], seen: Iterable[str], elapsed_s: float, *, unseen_s: float = 0.0
+) -> None:
+    """Let sums decay, add new names, and remove those that are gone.
+
+    unseen_s: for how long new names have been counted.
+    """
+    names = set(seen)
+    for name in kept.keys() - names:
+        del kept[name]
+    for one in kept.values():
+        one.decay(elapsed_s)
+    for name in names - kept.keys():
+        kept[name] = DecayingSum(unseen_s)
+
+
+def slots_of(info: Mapping[str, Any]) -> int:
+    """How many tasks a worker can run at once."""
+    known = _whole(info.get("slots"))
+    return known or _whole(info.get("concurrency")) * max(1, _whole(info.get("processes")))
+
+
+def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterDelta:
+    """The growth of a queue's counters. Queues are not deleted, so a new one began at 0."""
+    grown = {name: max(0, now.get(name, 0) - before.get(name, 0)) for name in COUNTERS}
+    return CounterDelta(dict(grown))
+
+
+def _worker_growth(
+    now: Mapping[str, Any], before: Mapping[str, Any] | None, elapsed_s: float
+) -> CounterDelta:
+    """The growth of a worker's counters; nothing for a new one, which may have been cut off.
+
+    One that was restarted under its name began at 0.
+    """
+    if before is None:
+        return CounterDelta({})
+    if before.get("started_ms") != now.get("started_ms"):
+        before = {}
+    sums = {
+        name: max(0, _whole(now.get(name)) - _whole(before.get(name))) for name in _WORKER_COUNTERS
+    }
+    return CounterDelta(
+        {**sums, "slots_ms": slots_of(now) * elapsed_s * 1000},
+        _list_growth(now.get("waits"), before.get("waits")),
+        _list_growth(now.get("runs"), before.get("runs")),
+    )
+
+
+def _agent_growth(
+    now: Mapping[str, Any], before: Mapping[str, Any] | None
+) -> dict[str, CounterDelta]:
+    """The growth of the counters of each agent of a worker; like `_worker_growth`."""
+    if before is None:
+        return {}
+    known = agent_stats.counts(before) if before.get("started_ms") == now.get("started_ms") else {}
+    return {
+        name: CounterDelta(
+            {what: max(0, one[what] - known.get(name, {}).get(what, 0)) for what in _AGENT_COUNTERS}
+        )
+        for name, one in agent_stats.counts(now).items()
+    }
+
+
+def _list_growth(now: Any, before: Any) -> list[float]:
+    new, old = _histogram(now), _histogram(before)
+    old += [0] * (len(new) - len(old))
+    return [float(max(0, a - b)) for a, b in zip(new, old, strict=False)]
+
+
+def _histogram(value: Any) -> list[int]:
+    """A histogram as a list; invalid values count 0."""
+    return [_whole(one) for one in value[:_BUCKETS_MAX]] if isinstance(value, list) else []

@@ -1,0 +1,1 @@
+"""The leader's services for tasks, workers, flows and schedules."""

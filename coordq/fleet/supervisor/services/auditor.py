@@ -1,0 +1,74 @@
+"""Checks the data of tasks for inconsistencies, and repairs them.
+
+It reads all there is, so it takes its time: after each slice of work it pauses for a multiple of
+the slice's duration. A million tasks take some minutes, at a twentieth of a core.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import ClassVar, Final
+
+from coordq.base import clock
+from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
+from coordq.work.tasks.audit.api import Audit
+from coordq.work.tasks.audit.calls import AuditFinding, AuditReport
+
+SLICE_S: Final = 0.01
+PAUSE_FACTOR: Final = 19
+"""It pauses so many times as long as a slice took: a twentieth of the time is spent."""
+FIRST_S: Final = 5.0
+"""A new leader has more urgent work at first."""
+
+_log = logging.getLogger("coordq.supervisor")
+
+
+class Auditor(ShardService):
+    """Audits every shard again and again. None of its work is urgent."""
+
+    name: ClassVar[str] = "auditor"
+
+    def __init__(self, *, every_s: float) -> None:
+        super().__init__()
+        self._every_s = every_s
+        self._waited: set[int] = set()
+        """Shards whose first pause is over."""
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Start all audits anew."""
+        self._waited.clear()
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Do a slice of an audit."""
+        if shard not in self._waited:
+            self._waited.add(shard)
+            return min(self._every_s, FIRST_S)
+        began, logged = clock.monotonic(), 0
+
+        async def after_step(report: AuditReport) -> None:
+            nonlocal began, logged
+            self._log_repairs(report.findings[logged:])
+            logged = len(report.findings)
+            if (took_s := clock.monotonic() - began) >= SLICE_S:
+                self.counts["pauses"] += 1
+                await asyncio.sleep(took_s * PAUSE_FACTOR)
+                began = clock.monotonic()
+
+        audit = Audit(term.engine, shard, epoch=term.epoch, after_step=after_step)
+        try:
+            self._count(await audit.run())
+        finally:
+            self._log_repairs(audit.report.findings[logged:])
+        return self._every_s
+
+    def _log_repairs(self, findings: list[AuditFinding]) -> None:
+        for one in findings:
+            self.counts["repaired"] += 1
+            _log.warning("repaired %s: %s", one.subject, one.problem)
+
+    def _count(self, report: AuditReport) -> None:
+        self.counts["audits"] += 1
+        self.counts["tasks_read"] += report.tasks
+        self.counts["suspects"] += report.suspects
+        self.counts["unsettled"] += len(report.unsettled)

@@ -1,0 +1,64 @@
+"""Deletes tasks, events and flows whose retention is over, a page at a time."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import ClassVar, Final
+
+from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.flows.status.calls import cleanup as cleanup_flows
+from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+
+LIMIT: Final = 200
+PAGE_PAUSE_S: Final = 0.1
+"""Pause between two pages, so that Redis can serve others."""
+WALK_EVERY_S: Final = 60.0
+
+
+class Janitor(ShardService):
+    """Deletes by the retention settings of the leader, and flows by their own."""
+
+    name: ClassVar[str] = "janitor"
+
+    def __init__(self, settings: SupervisorSettings) -> None:
+        super().__init__()
+        self._dead_ms = round(settings.dead_retention_s * 1000)
+        self._events_ms = round(settings.event_retention_s * 1000)
+        self._cursors: dict[int, ScanCursor] = {}
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Start from the first page."""
+        self._cursors.clear()
+
+    def loops(self, term: LeadershipTerm) -> list[Work]:
+        """For each shard one loop for tasks, and one for flows."""
+        flows = [partial(self._delete_flows, term, shard) for shard in range(term.shards)]
+        return [*super().loops(term), *flows]
+
+    async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
+        """Delete a page of an expired flow."""
+        done = await term.run(cleanup_flows(shard, limit=LIMIT, epoch=term.epoch))
+        self.counts["flows"] += done.flows
+        self.counts["flow_tasks"] += done.tasks
+        if done.due_in_ms is None:
+            return WALK_EVERY_S
+        return min(WALK_EVERY_S, max(PAGE_PAUSE_S, done.due_in_ms / 1000))
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Delete one page."""
+        call = cleanup(
+            shard,
+            self._cursors.get(shard, ScanCursor()),
+            dead_ms=self._dead_ms,
+            events_ms=self._events_ms,
+            limit=LIMIT,
+            epoch=term.epoch,
+        )
+        done = await term.run(call)
+        self._cursors[shard] = done.place
+        for what in ("dead_letters", "events", "ended", "ready_lists"):
+            if amount := getattr(done, what):
+                self.counts[what] += amount
+        ended = done.place.at_start and done.dead_letters < LIMIT
+        return WALK_EVERY_S if ended else PAGE_PAUSE_S

@@ -1,0 +1,41 @@
+"""Keeps the copy of the fleet's settings in Redis equal to those in the consensus store."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from coordq.fleet.supervisor.election_mode import get_binding
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
+
+EVERY_S: Final = 1.0
+
+
+class SettingsCopier(LeaderService):
+    """Copies at the start of a term, when the store has changed, and when Redis was emptied."""
+
+    name: ClassVar[str] = "settings-copier"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._version = 0
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Forgets the version: a failover may have lost any part of the copy."""
+        self._version = 0
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Repairs the copy, or waits for a change."""
+        fleet, version = term.store, self._version
+        assert fleet is not None
+        if version and (await term.run(get_binding())).copied == version:
+            key = fleet.key("settings")
+            if not await fleet.run(
+                lambda one: one.wait_for_change(key, version, timeout_s=EVERY_S)
+            ):
+                return 0.0
+        current = await fleet.refresh(epoch=term.epoch)
+        if current is None:
+            return EVERY_S
+        self._version = current.version
+        self.counts["copies"] += 1
+        return 0.0

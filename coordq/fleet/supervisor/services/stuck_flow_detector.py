@@ -1,0 +1,159 @@
+"""Finds flows that make no progress, and reports what blocks them.
+
+A flow is examined when none of its tasks has ended for a while. It is fine as long as something in
+it is running or will go on at a known time, unless the same tasks start again and again. If not, an
+event `flow-stuck` says what waits for what, once for each blocker; views of the flow show it too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar, Final
+
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.schema import read_time
+from coordq.errors import NotFound, UnrecognizedData
+from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.explain import api
+from coordq.work.explain.sentences import WAITS_ITS_TURN
+from coordq.work.flows import lookup
+from coordq.work.flows.status import causes
+from coordq.work.flows.status.causes import Blocker
+from coordq.work.flows.status.view import FlowView, StepView
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.model import TaskState
+
+PAGE: Final = 200
+CHECKS: Final = 5
+"""Checks within the time after which a flow counts as stuck."""
+EVERY_MAX_S: Final = 60.0
+SKIPS_MAX: Final = 8
+"""A stuck flow is examined less and less often; at most so many checks in a row skip it."""
+RESTARTS_MAX: Final = 5
+"""A task that was seen to start anew so often, while no task ended, blocks its flow."""
+
+
+@dataclass(slots=True)
+class IdleFlow:
+    """A flow in which nothing has ended since `moved_ms`."""
+
+    moved_ms: int
+    checks: int = 0
+    skipped: int = 0
+    since: dict[str, int] = field(default_factory=dict)
+    """By task: when its state began, at the last check."""
+    restarts: dict[str, int] = field(default_factory=dict)
+    """By task: how often it was seen to have another state, while no task ended."""
+
+    def due(self) -> bool:
+        """Whether to examine it now."""
+        if self.skipped < min(SKIPS_MAX, 2**self.checks - 1):
+            self.skipped += 1
+            return False
+        self.skipped = 0
+        self.checks += 1
+        return True
+
+    def restarting(self, view: FlowView) -> StepView | None:
+        """A task that has started anew too often."""
+        running = [step for step in view.steps if not step.ended]
+        for step in running:
+            if self.since.get(step.id, step.since_ms) != step.since_ms:
+                self.restarts[step.id] = self.restarts.get(step.id, 0) + 1
+        self.since = {step.id: step.since_ms for step in running}
+        return next(
+            (step for step in running if self.restarts.get(step.id, 0) >= RESTARTS_MAX), None
+        )
+
+
+class StuckFlowDetector(ShardService):
+    """Examines flows in which nothing has ended for `stuck_after_s`."""
+
+    name: ClassVar[str] = "stuck-flow-detector"
+
+    def __init__(self, settings: SupervisorSettings) -> None:
+        super().__init__()
+        self._after_ms = round(settings.stuck_after_s * 1000)
+        self._every_s = min(EVERY_MAX_S, settings.stuck_after_s / CHECKS)
+        self._idle: dict[int, dict[str, IdleFlow]] = {}
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Count restarts anew; what was reported is stored in Redis."""
+        self._idle.clear()
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Examine the idle flows of a shard."""
+        before = self._idle.get(shard, {})
+        now: dict[str, IdleFlow] = {}
+        for flow_id, moved_ms in await self._find_idle(term, shard):
+            known = before.get(flow_id)
+            if known is None or known.moved_ms != moved_ms:
+                known = IdleFlow(moved_ms)
+            now[flow_id] = known
+            if known.due():
+                await self._examine(term, flow_id, known)
+        self._idle[shard] = now
+        return self._every_s
+
+    async def _find_idle(self, term: LeadershipTerm, shard: int) -> list[tuple[str, int]]:
+        """The flows in which nothing has ended for long enough, and since when."""
+        key = keys.flows_open(keys.root(term.engine.namespace, shard))
+        latest = read_time(await term.engine.execute(shard, "TIME")) - self._after_ms
+        found: list[tuple[str, int]] = []
+        while True:
+            words = (key, "-inf", latest, "WITHSCORES", "LIMIT", len(found), PAGE)
+            flat = await term.engine.execute(shard, "ZRANGEBYSCORE", *words)
+            pairs = zip(flat[::2], flat[1::2], strict=True)
+            found += [(one.decode(errors="replace"), int(float(score))) for one, score in pairs]
+            if len(flat) < 2 * PAGE:
+                return found
+
+    async def _examine(self, term: LeadershipTerm, flow_id: str, idle: IdleFlow) -> None:
+        """Examine one flow, and report what blocks it."""
+        try:
+            view = await lookup.get_flow_view(term.engine, flow_id, steps=True)
+            blocker = await self._find_blocker(term, view, idle)
+        except (NotFound, UnrecognizedData):
+            return  # it was deleted just now, or the auditor will repair it
+        self.counts["looks"] += 1
+        if blocker is None:
+            return
+        if await term.run(causes.mark_stuck(flow_id, idle.moved_ms, blocker, epoch=term.epoch)):
+            self.counts["stuck"] += 1
+
+    async def _find_blocker(
+        self, term: LeadershipTerm, view: FlowView, idle: IdleFlow
+    ) -> Blocker | None:
+        if view.state == "building" or view.progressed_ms != idle.moved_ms:
+            return None
+        restarting = idle.restarting(view)
+        if restarting is not None:
+            return causes.restart_loop(view, restarting, idle.restarts[restarting.id])
+        if causes.has_active_step(view):
+            return None
+        waiting = await self._suspended(term, view)
+        for step in causes.oldest_steps(view, TaskState.READY):
+            why = await api.explain_task(term.engine, step.id)
+            waiting.append(
+                (step, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
+            )
+        if any(reason is None for _, reason in waiting):
+            return None
+        return causes.find_blockers(
+            view, [(step, reason) for step, reason in waiting if reason is not None]
+        )
+
+    async def _suspended(
+        self, term: LeadershipTerm, view: FlowView
+    ) -> list[tuple[StepView, str | None]]:
+        """The suspended tasks and what they wait for; None if that will come by itself."""
+        steps = causes.oldest_steps(view, TaskState.SUSPENDED)
+        if not steps:
+            return []
+        states = await term.run(get_checkpoints(shard_of(view.id), [step.id for step in steps]))
+        return [
+            (step, causes.describe_wait(view, step, fields))
+            for step, fields in zip(steps, states, strict=True)
+        ]

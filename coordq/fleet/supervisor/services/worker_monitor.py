@@ -1,0 +1,268 @@
+"""Watches the workers: which ones are healthy, suspect, dead, cut off, or back.
+
+Its conclusions are stored in the member list, so the next leader continues from there. A round that
+fails is made up for by the next: changes and events are kept until Redis has taken them.
+
+Counts what queues have done while part of the fleet was cut off: before, and after.
+"""
+
+from __future__ import annotations
+
+import socket
+from typing import Any, ClassVar, Final
+
+from coordq.base import clock
+from coordq.engine import keys, schema
+from coordq.errors import RedisUnreachable
+from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events, set_leader_report
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
+from coordq.fleet.supervisor.membership import event_texts
+from coordq.fleet.supervisor.membership.failure_detector import DetectorResult, FailureDetector
+from coordq.fleet.supervisor.membership.member_list import (
+    FleetSnapshot,
+    forget_on_shard,
+    read_heartbeats,
+    read_members,
+    set_fleet_policy,
+    update_members,
+)
+from coordq.fleet.supervisor.membership.partition import (
+    CounterSnapshot,
+    Partition,
+    read_detector_state,
+)
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.process.gossip import ProcessGossip
+from coordq.work.tasks.calls import read_only
+from coordq.work.tasks.events.model import read_entry
+from coordq.work.tasks.queues.calls import get_namespace_stats
+
+PERIOD_S: Final = 0.5
+"""The time between two rounds, or a quarter of the shortest heartbeat interval if that is less."""
+ROUNDS_PER_BEAT: Final = 4
+CPU_SHARE: Final = 0.05
+"""The largest part of a core that it uses: in a very large fleet rounds are less frequent."""
+AT_ONCE: Final = 500
+"""How many requests for worker info, or changes, are sent in one call."""
+PUBLISH_S: Final = 1.0
+REPORT_TTL_MS: Final = 15_000
+SERVER_S: Final = 30.0
+"""How often it checks which Redis server this is, besides after each gap."""
+GAP_MS: Final = 1000
+AGAIN_S: Final = 0.01
+RETRY_S: Final = 0.2
+
+
+class WorkerMonitor(LeaderService):
+    """Reads all heartbeats, judges them, and records what follows."""
+
+    name: ClassVar[str] = "worker-monitor"
+
+    def __init__(
+        self, settings: SupervisorSettings, *, gossip: ProcessGossip | None = None
+    ) -> None:
+        super().__init__()
+        self._gossip = gossip
+        self._on_minority = settings.on_minority
+        if settings.consensus and settings.on_minority == "auto":
+            self._on_minority = "continue"  # or both sides could stop: the voters decide
+        self._zone = settings.zone or socket.gethostname()
+        self._detector: FailureDetector | None = None
+        self._saved_state = ""
+        """The detector's state as Redis has it."""
+        self._own_ms = 0
+        """The time of Redis in the last round of this supervisor, in any of its terms."""
+        self._wanted: set[str] = set()
+        """Workers whose info is needed."""
+        self._events: list[LeaderEvent] = []
+        """Events that Redis has not taken yet."""
+        self._healed: list[Partition] = []
+        self._server_at = self._published_at = self._stopped_at = float("-inf")
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Forget what an earlier term knew: the member list is newer."""
+        self._detector = None
+        self._wanted.clear()
+        self._events = []
+        self._healed.clear()
+        self._server_at = self._published_at = self._stopped_at = float("-inf")
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Read the heartbeats once, and record what follows."""
+        began = clock.thread_time()  # not wall time: one slow reply would cause a long pause
+        detector = self._detector or await self._restore_detector(term)
+        wanted = sorted(self._wanted)[:AT_ONCE]
+        seen_ms = 0 if self._detector is None else self._own_ms
+        try:
+            snapshot = await term.run(
+                read_heartbeats(term.epoch, last_read_ms=seen_ms, wanted=wanted)
+            )
+        except RedisUnreachable:
+            self.counts["unanswered"] += 1
+            return RETRY_S  # soon: the effects of an outage show best right after it
+        await self._ask_server(term, detector, snapshot)
+        heard = self._gossip.events(from_start=self._detector is None) if self._gossip else []
+        found = detector.update(
+            snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms, gossip=heard
+        )
+        if found.members_changed:
+            await self._read_members(term, detector)
+            return AGAIN_S
+        self._detector, self._own_ms = detector, snapshot.now_ms
+        self._wanted = (self._wanted - set(wanted)) | found.info_needed
+        await self._apply(term, detector, snapshot, found)
+        busy_s = clock.thread_time() - began
+        return max(min(PERIOD_S, detector.pace_ms / 1000 / ROUNDS_PER_BEAT), busy_s / CPU_SHARE)
+
+    # -- the stored state ----------------------------------------------------------------------
+
+    async def _restore_detector(self, term: LeadershipTerm) -> FailureDetector:
+        detector = FailureDetector(name=term.name, zone=self._zone, on_minority=self._on_minority)
+        self._saved_state = await self._read_members(term, detector)
+        detector.state = read_detector_state(self._saved_state.encode())
+        return detector
+
+    async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
+        """Read the member list; returns the detector's state that is stored in it."""
+        key = keys.member_list(keys.root(term.engine.namespace, 0))
+        stored = read_members(await term.engine.execute(0, "HGETALL", key))
+        detector.load_members(stored.members, stored.names)
+        return stored.detector_state.decode(errors="replace")
+
+    async def _ask_server(
+        self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
+    ) -> None:
+        """Find out which Redis server answers, and whether it has replicas."""
+        after_gap = snapshot.now_ms - snapshot.last_read_ms > GAP_MS
+        if not after_gap and clock.monotonic() - self._server_at < SERVER_S:
+            return
+        replicated = term.engine.address.kind == "sentinel"
+        run_id = ""
+        for shard in range(term.shards):
+            facts = schema.read_info(await term.engine.execute(shard, "INFO"))
+            run_id = run_id or facts.get("run_id", "")
+            replicated = replicated or facts.get("connected_slaves", "0") != "0"
+        detector.set_server(run_id, replicated=replicated)
+        self._server_at = clock.monotonic()
+
+    # -- what follows from a round -------------------------------------------------------------
+
+    async def _apply(
+        self,
+        term: LeadershipTerm,
+        detector: FailureDetector,
+        snapshot: FleetSnapshot,
+        found: DetectorResult,
+    ) -> None:
+        self._events += found.events
+        found.events = self._events
+        self._healed += found.healed_partitions
+        for partition in found.new_partitions:
+            partition.counters = await read_counters(term)
+        await self._update_members(term, detector, found)
+        while self._healed:
+            self._events.append(await self._report(term, snapshot, self._healed[0]))
+            del self._healed[0]
+        if snapshot.policy.writable and found.complete:
+            await term.run(set_fleet_policy("writable", 0, epoch=term.epoch))
+        await self._apply_read_only(term, detector, found)
+        news = bool(self._events)
+        await self._record_events(term)
+        if news or clock.monotonic() - self._published_at >= PUBLISH_S:
+            facts = detector.report(snapshot.now_ms, found.quorum)
+            await term.run(set_leader_report(term.epoch, "fleet", facts, REPORT_TTL_MS))
+            self._published_at = clock.monotonic()
+
+    @staticmethod
+    async def _report(
+        term: LeadershipTerm, snapshot: FleetSnapshot, partition: Partition
+    ) -> LeaderEvent:
+        counters = await read_counters(term)
+        refused = await stale_outcomes_since(term, partition.since_ms)
+        report = partition.report(snapshot.now_ms, counters=counters, refused=refused)
+        return "partition-healed", partition.zone, report
+
+    async def _update_members(
+        self, term: LeadershipTerm, detector: FailureDetector, found: DetectorResult
+    ) -> None:
+        """Update the member list, except for workers that have sent a heartbeat just now."""
+        memory = detector.state.dump()
+        changes = detector.changes()
+        news = memory if memory != self._saved_state else ""
+        if not changes and not news:
+            return
+        for first in range(0, max(1, len(changes)), AT_ONCE):
+            part = changes[first : first + AT_ONCE]
+            answers = await term.run(update_members(term.epoch, part, detector_state=news))
+            detector.confirm(answers, found)
+            dead = [entry.member for entry in part if entry.verb == "dead"]
+            # a heartbeat goes to one shard after the other: a slightly later one proves no life
+            last_beats = {
+                member.name: member.last_beat_ms + member.beat_ms
+                for member in dead
+                if answers[member.name] == "ok"
+            }
+            for shard in range(1, term.shards if last_beats else 1):
+                await term.run(forget_on_shard(shard, term.epoch, last_beats))
+        self._saved_state = memory
+
+    async def _apply_read_only(
+        self, term: LeadershipTerm, detector: FailureDetector, found: DetectorResult
+    ) -> None:
+        """Make every shard read-only, or writable again, as the detector says."""
+        now = clock.monotonic()
+        if detector.state.read_only:
+            if now - self._stopped_at < read_only.TTL_MS / 1000 / ROUNDS_PER_BEAT:
+                return
+            reason = event_texts.minority(found.quorum)
+            for shard in range(term.shards):
+                call = read_only.set_read_only(shard, by=term.name, reason=reason, epoch=term.epoch)
+                await term.run(call)
+            self._stopped_at = now
+        elif any(kind == "writable" for kind, _, _ in self._events):
+            for shard in range(term.shards):
+                await term.run(read_only.end_read_only(shard, epoch=term.epoch))
+            self._stopped_at = float("-inf")
+
+    async def _record_events(self, term: LeadershipTerm) -> None:
+        if not self._events:
+            return
+        await term.run(add_leader_events(0, term.epoch, self._events))
+        for kind, _, _ in self._events:
+            self.counts[kind.replace("-", "_")] += 1
+        self._events = []
+
+
+PAGE: Final = 1000
+
+
+async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
+    """The counters of all queues, added up."""
+    queues = [
+        queue
+        for shard in range(term.shards)
+        for queue in (await term.run(get_namespace_stats(shard, skip_unreadable=True))).queues
+    ]
+    return CounterSnapshot(
+        enqueued=sum(queue.enqueued for queue in queues),
+        succeeded=sum(queue.succeeded for queue in queues),
+        reclaimed=sum(queue.reclaimed for queue in queues),
+    )
+
+
+async def stale_outcomes_since(term: LeadershipTerm, since_ms: int) -> int:
+    """How many outcomes were refused for an old fence, as far back as events are kept."""
+    amount = 0
+    for shard in range(term.shards):
+        key = keys.events(keys.root(term.engine.namespace, shard))
+        after = str(since_ms)
+        while True:
+            page: list[Any] = await term.engine.execute(
+                shard, "XRANGE", key, after, "+", "COUNT", PAGE
+            )
+            refused = (entry for entry in page if entry[1][1].startswith(b"stale-outcome "))
+            amount += sum(len(list(read_entry(shard, entry))) for entry in refused)
+            if len(page) < PAGE:
+                break
+            after = "(" + page[-1][0].decode()
+    return amount

@@ -1,0 +1,62 @@
+"""The registry of fleet spawners (`coordq fleet up`), and the commands that are sent to them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from coordq.base.json_fields import parse_object
+from coordq.base.untrusted_data import has_shape
+from coordq.engine.call import Call
+from coordq.work.worker.remote_commands import COMMAND_TTL_MS
+
+TTL_MS: Final = 10_000
+"""A spawner that is silent for this long counts as gone, and its name is free."""
+
+Facts = dict[str, Any]
+
+
+def inbox_name(name: str) -> str:
+    """Name of the inbox of a fleet's spawner."""
+    return f"fleet.{name}"
+
+
+def register_spawner(
+    name: str, info: Facts, *, instance: str, replaced_instance: str = "", ttl_ms: int = TTL_MS
+) -> Call[Facts | None]:
+    """Register a spawner, or renew its registration.
+
+    Returns None, or what another running spawner of the same name has registered.
+
+    instance: unique id of this spawner, also in `info`. replaced_instance: instance of a dead
+    spawner that this one replaces.
+    """
+    assert info["instance"] == instance, "the script compares it with the entry's owner"
+    text = json.dumps(info, separators=(",", ":"))
+
+    def read(reply: Any) -> Facts | None:
+        return parse_object(reply) if reply else None
+
+    return Call("spawner/register", 0, (name, instance, replaced_instance, ttl_ms, text), read)
+
+
+def unregister_spawner(name: str, *, instance: str) -> Call[bool]:
+    """Unregister a spawner that ends; true when the name was its own."""
+    return Call("spawner/unregister", 0, (name, instance), lambda reply: reply == 1)
+
+
+def list_spawners() -> Call[list[Facts]]:
+    """What all running spawners have registered, sorted by name."""
+    return Call(
+        "spawner/list",
+        0,
+        (),
+        lambda reply: [one for one in map(parse_object, reply) if has_shape(one, {"name": str})],
+    )
+
+
+def send_spawner_command(name: str, message: Facts, *, ttl_ms: int = COMMAND_TTL_MS) -> Call[bool]:
+    """Send a command to a spawner; false when none of this name runs. `message` needs an `id`."""
+    assert message["id"], "the spawner drops repetitions by their id"
+    text = json.dumps(message, separators=(",", ":"))
+    return Call("spawner/send_command", 0, (name, text, ttl_ms), lambda reply: reply == 1)

@@ -1,0 +1,94 @@
+"""The settings of a fleet that a consensus store keeps, and their copy in Redis.
+
+Topology, fleet size and operators' overrides share one register. So they have one version, and one
+compare-and-set adopts them all.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Sequence
+from dataclasses import asdict, astuple, dataclass, field, replace
+from typing import Final, NamedTuple
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape
+from coordq.engine.call import Argument, Call
+from coordq.errors import UnrecognizedData
+
+NO_OVERRIDES: Final = "{}"
+OVERRIDES_PAGE: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTopology:
+    """A version of the topology, with the fields of lua/lib/topology.lua."""
+
+    version: int = 0
+    set_ms: int = 0
+    text: str = ""
+    set_by: str = ""
+    reason: str = ""
+    summary: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredSettings:
+    """The value of the register."""
+
+    topology: StoredTopology = field(default_factory=StoredTopology)
+    expected_size: int = 0
+    overrides: dict[str, str] = field(default_factory=dict)
+    """JSON texts by agent."""
+    overrides_by: str = "operator"
+    """Who last changed one of them."""
+    epoch: int = 0
+    """That of the latest leader; earlier leaders can change nothing."""
+    unbound_us: int = 0
+    """That of the StoreBinding when these settings were adopted from Redis."""
+
+    def with_overrides(self, agent: str, text: str, *, by: str) -> StoredSettings:
+        """Returns these settings with other overrides for one agent."""
+        merged = (self.overrides | {agent: text}).items()
+        kept = {name: one for name, one in merged if one != NO_OVERRIDES}
+        return self if kept == self.overrides else replace(self, overrides=kept, overrides_by=by)
+
+    def encode(self) -> bytes:
+        """Returns compressed JSON: a large topology repeats its names many times."""
+        return zlib.compress(json.dumps(asdict(self)).encode())
+
+    @classmethod
+    def decode(cls, stored: bytes) -> StoredSettings:
+        """Reads what `encode` wrote. Raises UnrecognizedData."""
+        try:
+            fields = check_shape(read_json(zlib.decompress(stored)), dict)
+            return cls(**fields | {"topology": StoredTopology(**fields["topology"])})
+        except (zlib.error, ValueError, TypeError, KeyError) as error:
+            raise UnrecognizedData(
+                "The fleet's settings in the consensus store cannot be read: another version of "
+                "coordq may have written them. Upgrade, or use another store."
+            ) from error
+
+
+def copy_settings(store_id: str, version: int, settings: StoredSettings) -> Call[bool]:
+    """Begins a copy; false when Redis has newer settings. Raises WrongConsensusStore."""
+    head = (store_id, settings.unbound_us, version, settings.expected_size)
+    return Call("supervisor/copy_settings", 0, (*head, *astuple(settings.topology)), bool)
+
+
+def copy_overrides(
+    version: int, settings: StoredSettings, agents: Sequence[str], *, last: bool
+) -> Call[bool]:
+    """Copies the overrides of some agents; false when another copy was begun meanwhile."""
+    pairs = [text for name in agents for text in (name, settings.overrides.get(name, NO_OVERRIDES))]
+    args: tuple[Argument, ...] = (version, int(last), settings.overrides_by, *pairs)
+    return Call("supervisor/copy_overrides", 0, args, bool)
+
+
+class CommittedSettings(NamedTuple):
+    """A version of the settings in a store."""
+
+    store_id: str
+    version: int
+    settings: StoredSettings

@@ -1,0 +1,203 @@
+"""One supervisor process: campaigns, runs the leader's services while it leads, and hands over."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+from typing import TYPE_CHECKING, Any, Final
+
+import coordq
+from coordq.base import clock, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
+from coordq.fleet.supervisor.calls import LeaderCandidate
+from coordq.fleet.supervisor.leader_election import LeaderElection
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
+from coordq.fleet.supervisor.services.auditor import Auditor
+from coordq.fleet.supervisor.services.due_tasks import Promoter, Reclaimer
+from coordq.fleet.supervisor.services.janitor import Janitor
+from coordq.fleet.supervisor.services.metrics import MetricsAggregator, ServiceStats
+from coordq.fleet.supervisor.services.scheduler import Scheduler
+from coordq.fleet.supervisor.services.settings_sync import SettingsCopier
+from coordq.fleet.supervisor.services.stuck_flow_detector import StuckFlowDetector
+from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.work.process import exit_deadline, logs
+from coordq.work.process.gossip import GossipStatus, ProcessGossip, process_gossip
+from coordq.work.process.health_server import HealthServer
+from coordq.work.process.main_process import run_main
+from coordq.work.process.shutdown import CLOSE_S
+from coordq.work.process.spawner_link import SpawnerLink
+from coordq.work.worker.settings import unique_name
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus.store_election import StoreElection
+
+REDIS_TIMEOUT_S: Final = 1.0
+"""Services and election repeat calls themselves, because each must say what is true just then."""
+
+_log = logging.getLogger("coordq.supervisor")
+
+
+class Supervisor:
+    """One supervisor, from its first campaign to its exit code."""
+
+    def __init__(self, settings: SupervisorSettings, *, name: str) -> None:
+        self._settings = settings
+        self._name = name
+        self._gossip = process_gossip(settings, name=name, kind="supervisor")
+        self._started_ms = clock.now_ms()
+        self._services = services(settings, gossip=self._gossip)
+        self._services.append(ServiceStats(self._services))
+        self._stopping = asyncio.Event()
+        self._tasks = BackgroundTasks(self._on_failure)
+        self._failed = False
+        self._election: LeaderElection
+        self._health: HealthServer
+
+    async def run(self) -> int:
+        """Run until told to stop; returns the exit code."""
+        settings = self._settings
+        engine = await open_async_engine(
+            settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
+        )
+        engine.redis_timeout_s = REDIS_TIMEOUT_S
+        async with engine, self._gossip.running(engine):
+            return await self._run(engine)
+
+    async def _run(self, engine: AsyncEngine) -> int:
+        self._election = self._new_election(engine)
+        self._health = HealthServer(self._health_status, {"/backlog": BacklogEndpoint(engine).page})
+        await self._health.start(self._settings.health_host, self._settings.health_port, log=_log)
+        self._watch_signals()
+        self._gossip.publish(self._gossip_status)
+        _log.info("started: pid %d, Redis %s", os.getpid(), engine.address)
+        self._tasks.start(self._election.run())
+        await self._stopping.wait()
+        failed = self._failed
+        await self._tasks.close()
+        await self._election.resign()
+        await self._health.close()
+        _log.info("ended")
+        return 1 if failed else 0
+
+    def _new_election(self, engine: AsyncEngine) -> LeaderElection:
+        url = self._settings.consensus
+        if url is None:
+            return LeaderElection(engine, candidate=self._candidate(), callbacks=self)
+        store_election: type[StoreElection] = features.load_part("store_election")
+        return store_election(engine, url, candidate=self._candidate(), callbacks=self)
+
+    def _on_failure(self, error: BaseException) -> None:
+        """End the process when the election fails, rather than go on without it."""
+        _log.critical("the supervisor failed", exc_info=error)
+        self._failed = True
+        self._stopping.set()
+
+    def _candidate(self) -> LeaderCandidate:
+        settings = self._settings
+        host = socket.gethostname()
+        info = {
+            "supervisor": self._name,
+            "host": host,
+            "pid": os.getpid(),
+            "zone": settings.zone or host,
+            "version": coordq.__version__,
+            "started_ms": self._started_ms,
+            **self._gossip.info,
+            "settings": settings.of_the_leader(),
+        }
+        return LeaderCandidate(self._name, settings.lease_ms, settings.of_the_leader(), info)
+
+    def _watch_signals(self) -> None:
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._on_signal, number)
+            exit_deadline.set_on_signal(number, CLOSE_S)
+        SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
+
+    def _on_spawner_exit(self) -> None:
+        _log.info("ending: the spawner that started it has died")
+        self._stopping.set()
+
+    def _on_signal(self, number: signal.Signals) -> None:
+        if self._stopping.is_set():
+            _log.warning("ended at once: %s came twice", number.name)
+            os._exit(1)
+        _log.info("ending: %s", number.name)
+        self._stopping.set()
+
+    # -- the leader's services -----------------------------------------------------------------
+
+    async def begin(self, term: LeadershipTerm) -> None:
+        """Start the services for a new term."""
+        for service in self._services:
+            service.start(term)
+
+    async def end(self, term: LeadershipTerm) -> None:
+        """Stop the services, because the term is over."""
+        await asyncio.gather(*(service.stop() for service in self._services))
+
+    # -- status --------------------------------------------------------------------------------
+
+    def _gossip_status(self) -> GossipStatus:
+        return GossipStatus(cut_off=self._election.silent_s() > self._settings.lease_s)
+
+    def _health_status(self) -> dict[str, Any]:
+        """The answer to health checks. A stand-by is as ready as a leader: it can take over."""
+        election = self._election
+        silent_s = election.silent_s()
+        healthy = silent_s <= 3 * self._settings.lease_s
+        term, leader = election.term, election.leader
+        return {
+            "healthy": healthy,
+            "ready": healthy and not election.problem,
+            "supervisor": self._name,
+            "state": "leader" if term is not None else "stand-by",
+            "leader": leader.name if leader is not None else None,
+            "epoch": leader.epoch if leader is not None else None,
+            "redis_silent_s": round(silent_s, 3),
+            "services": {service.name: service.stats() for service in self._services},
+        }
+
+
+def run_supervisor(settings: SupervisorSettings) -> int:
+    """Run a supervisor until it is told to stop; returns the process's exit code, 0.
+
+    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
+    (RedisUnreachable, ...).
+    Must be called from the main thread: it handles the signals TERM and INT. A second signal ends
+    the process at once, with exit code 1.
+    """
+    settings.check()
+    name = unique_name(settings.name, default="supervisor")
+    logs.configure(
+        name,
+        form=settings.log_format,
+        level=settings.log_level,
+        everything=False,
+        role="supervisor",
+    )
+    return run_main(Supervisor(settings, name=name).run())
+
+
+def services(
+    settings: SupervisorSettings, *, gossip: ProcessGossip | None = None
+) -> list[LeaderService]:
+    """The services of one supervisor, in the order in which they start."""
+    return [
+        WorkerMonitor(settings, gossip=gossip),
+        Reclaimer(),
+        Promoter(),
+        Scheduler(),
+        Janitor(settings),
+        Auditor(every_s=settings.audit_every_s),
+        MetricsAggregator(),
+        StuckFlowDetector(settings),
+        *(service() for service in features.leader_services()),
+        *([SettingsCopier()] if settings.consensus else []),
+    ]

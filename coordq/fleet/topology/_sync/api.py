@@ -1,0 +1,186 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.topology`: which agents may send messages to which."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Self
+
+from coordq.base.clock import monotonic
+from coordq.base.number_validation import is_whole
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_engine import Engine
+from coordq.errors import InvalidOption, NotFound
+from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents.directory import AgentQuery, Directory
+from coordq.fleet.supervisor import cache_invalidation
+from coordq.fleet.topology import calls as store
+from coordq.fleet.topology._sync import operations
+from coordq.fleet.topology._sync import operations as topology
+from coordq.fleet.topology.access import AccessDecision, AccessView
+from coordq.fleet.topology.calls import TopologyVersion
+from coordq.fleet.topology.diff import TopologyDiff, compare
+from coordq.fleet.topology.factory import make_topology
+from coordq.fleet.topology.model import Topology, invalid_topology
+from coordq.fleet.topology.validate import check_topology
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.coordination.consensus._sync.fleet_store import FleetStore
+
+
+class TopologyAPI(APIBase):
+    """The topology of a namespace's agents, and its earlier versions."""
+
+    def __init__(
+        self, engine: Engine, directory: Directory, store: FleetStore | None = None
+    ) -> None:
+        super().__init__(engine)
+        self._store = store
+        self._directory = directory
+        self._cache = topology.TopologyCache(engine)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.agents.directory, client._fleet_store())  # noqa: SLF001 - not for users
+
+    def set(
+        self,
+        kind: str | Topology,
+        members: Iterable[str] | None = None,
+        /,
+        *,
+        expected_version: int | None = None,
+        by: str = "operator",
+        reason: str = "",
+        **options: Any,
+    ) -> TopologyVersion:
+        """Sets the topology. This process follows at once, others within a second.
+
+        kind: mesh, star, ring, tree, groups or graph; auto for one that the leading supervisor
+            adapts to size and load; or a complete coordq.Topology.
+        members: names of agents. Default: all that are online.
+        expected_version: the version that must be set now; 0 for none.
+        by, reason: for the event and the history.
+        Other options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
+        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
+        `non_members`, `in_flight` and `adapt`. See coordq.Topology.
+
+        Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
+        (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without
+        one NotReplicated.
+        """
+        _check_arguments(expected_version, by, reason)
+        topology = self._build(kind, members, options)
+        return self._replace(check_topology(topology), expected_version, by, reason)
+
+    def plan(
+        self, kind: str | Topology, members: Iterable[str] | None = None, /, **options: Any
+    ) -> TopologyDiff:
+        """Returns what `set` would change, and the problems it would have. Changes nothing."""
+        then = self._build(kind, members, options)
+        now = self.get()
+        return compare(AccessView(now.version, now.topology), then)
+
+    def get(self) -> TopologyVersion:
+        """Returns the topology; version 0 if none was ever set. Raises UnrecognizedData."""
+        found = self._engine.run(store.get_topology())
+        assert found is not None
+        return found
+
+    def available_agents(self) -> list[str]:
+        """Returns the names of all online agents: the members of a topology by default."""
+        update_directory(self._engine, self._directory, afresh=True)
+        return sorted(view.name for view in self._directory.find(AgentQuery()))
+
+    def history(self) -> tuple[TopologyVersion, ...]:
+        """Returns the last 32 versions, newest first."""
+        return self._engine.run(store.get_history())
+
+    def restore(
+        self, version: int, *, expected_version: int | None = None, by: str = "operator"
+    ) -> TopologyVersion:
+        """Sets an earlier version again, as a new one.
+
+        Raises NotFound (topology-not-found), Conflict.
+        """
+        found = self.history()
+        old = next((one for one in found if one.version == version), None)
+        if old is None:
+            kept = ", ".join(str(one.version) for one in found) or "none yet"
+            raise NotFound(
+                f"Version {version!r} of the topology is not kept; there are: {kept}.",
+                code="topology-not-found",
+                version=version,
+            )
+        _check_arguments(expected_version, by, "")
+        why = f"version {version} again"
+        topology = None if old.topology is None else check_topology(old.topology)
+        return self._replace(topology, expected_version, by, why)
+
+    def clear(
+        self, *, expected_version: int | None = None, by: str = "operator", reason: str = ""
+    ) -> TopologyVersion:
+        """Removes the topology: every agent may send to every other. Raises Conflict."""
+        _check_arguments(expected_version, by, reason)
+        return self._replace(None, expected_version, by, reason)
+
+    def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
+        """Returns the topology in a form that answers who may send to whom.
+
+        It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched
+        again if there is a newer one.
+        """
+        now_s = monotonic()
+        if self._cache.fresh(now_s, max_age):
+            return self._cache.view
+        return self._cache.compare(now_s)
+
+    def can_send(self, sender: str, receiver: str) -> AccessDecision:
+        """Returns whether one agent may send to another now, and if not, why.
+
+        The decision is true or false itself. "" stands for somebody who is no agent.
+        """
+        return (self.view()).can_send(sender, receiver)
+
+    def _replace(
+        self, topology: Topology | None, expected_version: int | None, by: str, reason: str
+    ) -> TopologyVersion:
+        with cache_invalidation.TOPOLOGY.changing():
+            operations.set_topology(
+                self._engine,
+                self._store,
+                topology,
+                expected_version=expected_version,
+                by=by,
+                reason=reason,
+            )
+        return self.get()
+
+    def _build(
+        self, kind: str | Topology, members: Iterable[str] | None, given: dict[str, Any]
+    ) -> Topology:
+        """Builds the topology that a caller asks for. Default members: all online agents."""
+        if isinstance(kind, Topology):
+            if members is not None or given:
+                raise invalid_topology("form", "A Topology is complete: give nothing else with it.")
+            return kind
+        named = {"groups", "reports", "links"} & set(given)
+        if members is None and not named:
+            members = self.available_agents()
+            if not members:
+                raise invalid_topology("size", "No agent is online: name the members.")
+        return make_topology(kind, members or (), **given)
+
+
+def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:
+    if expected_version is not None and not is_whole(expected_version, 0):
+        raise InvalidOption(
+            f"expected_version={expected_version!r}: give the version that must be set now, "
+            "0 for none.",
+            option="expected_version",
+        )
+    for option, text in (("by", by), ("reason", reason)):
+        if not isinstance(text, str):
+            raise InvalidOption(f"{option}={text!r} is not text.", option=option)

@@ -1,0 +1,117 @@
+"""Operations on the topology, on shard 0."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import new_id
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import count_or_zero
+from coordq.base.wording import one_line
+from coordq.engine.call import Call
+from coordq.errors import Conflict, UnrecognizedData
+from coordq.fleet.topology.model import Topology, load_topology
+
+HISTORY_MAX: Final = 32
+"""Versions that are kept; lua/lib/topology.lua removes older ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopologyVersion(JSONFields):
+    """One version of the topology."""
+
+    version: int
+    """0: none was ever set."""
+    topology: Topology | None = None
+    """None: every agent may send to every other; in the history also an unreadable topology."""
+    set_ms: int = 0
+    """When it was set, in milliseconds since 1970, by the clock of Redis."""
+    set_by: str = ""
+    reason: str = ""
+
+
+def set_topology(
+    topology: Topology | None,
+    *,
+    expected_version: int | None = None,
+    by: str,
+    reason: str = "",
+    epoch: int | None = None,
+) -> Call[int]:
+    """Set the topology; returns its version.
+
+    topology: a valid one; None removes it. expected_version: the version that must be set now;
+    None: any. epoch: a leader's. Setting the same topology again makes no new version. Raises
+    Conflict, StaleEpoch.
+    """
+
+    def read(reply: Any) -> int:
+        done, version = reply
+        if not done:
+            raise version_conflict(version, expected_version)
+        return int(version)
+
+    args = (
+        "" if epoch is None else epoch,
+        new_id(),
+        "" if expected_version is None else expected_version,
+        *stored_texts(topology, by, reason),
+    )
+    return Call("topology/set", 0, args, read)
+
+
+def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, str, str, str]:
+    """The topology, who set it, why, and a summary, as they are stored."""
+    return (
+        "" if topology is None else topology.to_text(),
+        one_line(by) or "-",
+        one_line(reason),
+        "none: all agents may send to each other" if topology is None else topology.describe(),
+    )
+
+
+def version_conflict(version: int, expected: int | None) -> Conflict:
+    """The error for a change of a version that is not the current one."""
+    return Conflict(
+        f"The topology is version {version} now, not {expected}: read it again.",
+        version=version,
+        expected=expected,
+    )
+
+
+def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:
+    """The current topology; None when it is still version `known`. Raises UnrecognizedData."""
+
+    def read(reply: Any) -> TopologyVersion | None:
+        if len(reply) == 1:
+            return None
+        current = _read(*reply)
+        if current.topology is None and reply[4]:
+            raise UnrecognizedData(
+                f"The topology (version {current.version}, by {current.set_by}) cannot be read: "
+                "another version of coordq may have written it. Set it again, or upgrade.",
+                version=current.version,
+            )
+        return current
+
+    return Call("topology/get", 0, ("" if known is None else known,), read)
+
+
+def get_history() -> Call[tuple[TopologyVersion, ...]]:
+    """The last versions, newest first, up to 32."""
+
+    def read(reply: Any) -> tuple[TopologyVersion, ...]:
+        return tuple(_read(*entry) for entry in reply)
+
+    return Call("topology/history", 0, (), read)
+
+
+def _read(version: int, at_ms: bytes, who: bytes, why: bytes, text: bytes) -> TopologyVersion:
+    return TopologyVersion(
+        int(version),
+        load_topology(text) if text else None,
+        count_or_zero(at_ms),
+        who.decode(errors="replace"),
+        why.decode(errors="replace"),
+    )

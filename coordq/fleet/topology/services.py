@@ -1,0 +1,92 @@
+"""Adapts an `auto` topology to its fleet: to agents that come and go, and to their load.
+
+`fleet.topology.reconcile` decides what to change. The change is made only if the topology is still
+the one that was read: an operator who sets another one meanwhile wins, and one who sets a topology
+that is not adaptive ends this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar, Final
+
+from coordq.base import clock
+from coordq.errors import Conflict
+from coordq.fleet.agents import calls
+from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
+from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
+from coordq.fleet.topology import calls as topology_calls
+from coordq.fleet.topology import operations
+from coordq.fleet.topology.calls import TopologyVersion
+from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.reconcile import ReconcileState, reconcile
+from coordq.fleet.topology.validate import check_topology
+
+EVERY_S: Final = 2.0
+"""As often as heartbeats come: nothing is known sooner."""
+AUTHOR: Final = "supervisor"
+
+
+class TopologyReconciler(LeaderService):
+    """Reads the topology every two seconds, and the fleet as well if the topology is adaptive."""
+
+    name: ClassVar[str] = "topology-reconciler"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._current: TopologyVersion | None = None
+        self._state = ReconcileState()
+        self._directory = Directory()
+
+    def reset(self, term: LeadershipTerm) -> None:
+        """Read everything anew, also what another leader was about to change."""
+        self._current, self._state, self._directory = None, ReconcileState(), Directory()
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Read the topology, and change it if the fleet has changed."""
+        known = None if self._current is None else self._current.version
+        found = await term.run(topology_calls.get_topology(known))
+        if found is not None:
+            self._current, self._state = found, ReconcileState(offline=self._state.offline)
+        assert self._current is not None
+        topology = self._current.topology
+        if topology is None or topology.adapt is None:
+            return EVERY_S
+        agents = await self._present_agents(term)
+        names = {agent.name for agent in agents}
+        step = reconcile(topology, names, mean_load(agents), self._state, clock.monotonic())
+        self._state = step.state
+        self.counts["looks"] += 1
+        if step.topology is not None:
+            await self.replace(term, self._current.version, step.topology, step.reason)
+        return EVERY_S
+
+    async def _present_agents(self, term: LeadershipTerm) -> list[AgentView]:
+        """The agents that are there, in workers or outside of them."""
+        news = await term.run(calls.get_agents(self._directory.revision))
+        self._directory.apply(news, clock.monotonic())
+        return self._directory.find(AgentQuery())
+
+    async def replace(
+        self, term: LeadershipTerm, version: int, topology: Topology, why: str
+    ) -> None:
+        """Set a topology in place of a version, unless somebody else has replaced that."""
+        try:
+            await operations.set_topology(
+                term.engine,
+                term.store,
+                check_topology(topology),
+                expected_version=version,
+                by=AUTHOR,
+                reason=why,
+                epoch=term.epoch,
+            )
+        except Conflict:  # the next round reads the new one
+            self.counts["conflicts"] += 1
+        else:
+            self.counts["changes"] += 1
+
+
+def mean_load(agents: Sequence[AgentView]) -> float:
+    """The average load of agents, 0 to 1; 0 without any."""
+    return sum(agent.load for agent in agents) / len(agents) if agents else 0.0

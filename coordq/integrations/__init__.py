@@ -1,0 +1,1 @@
+"""Optional support for other libraries: RQ and Sentry."""

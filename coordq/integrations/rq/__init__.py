@@ -1,0 +1,1 @@
+"""RQ's jobs on coordq's workers."""

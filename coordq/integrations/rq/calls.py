@@ -1,0 +1,191 @@
+"""The tasks that stand for RQ's jobs, and the calls that claim and end them. It needs no rq.
+
+Each time that a job leaves its queue in RQ it gets a task, which holds its lease and its fence.
+All of these tasks are on shard 0.
+
+The call that replaces one of RQ's jobs by an ordinary task. It needs no rq.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from coordq.base.json_fields import read_json
+from coordq.base.names import NAME
+from coordq.engine.call import Argument, Call
+from coordq.errors import Conflict
+from coordq.work.tasks.calls.claim import Claim, read_claim
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
+from coordq.work.tasks.spec import TaskSpec, write_spec
+
+TASK_NAME: Final = "rq.job"
+TASK_FIELD: Final = "coordq_task"
+"""The field of a job's hash that holds the id of its latest task."""
+SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
+"""An outcome is one of these, followed by JSON: a result, or an error."""
+RETRIED, RETURNED, SKIPPED = "rq-retried", "rq-returned", "rq-skipped"
+"""The reasons of a cancelled task whose job RQ goes on with."""
+
+
+class RQJobArgs(NamedTuple):
+    """The arguments of a task `rq.job`: what its job was when it left RQ's queue."""
+
+    job: str
+    """RQ's id."""
+    queue: str
+    """RQ's name of the queue."""
+    description: str
+    """Cut after 200 bytes."""
+    enqueued_at: str
+    """As RQ writes it. A later value in the job means that it was enqueued again."""
+
+
+class RQQueueKeys(NamedTuple):
+    """One of RQ's queues, as rq/claim takes it."""
+
+    spec: str
+    """The spec line of its tasks: see `task_spec`."""
+    name: str
+    list: str
+    """The key of its job ids."""
+    started: str
+    """The key of its started registry."""
+
+
+@dataclass(frozen=True, slots=True)
+class RQClaimResult:
+    """What rq/claim has found."""
+
+    claim: Claim | None
+    suspended: bool = False
+    """Whether `rq suspend` is in force."""
+    empty: tuple[str, ...] = ()
+    """The keys of the empty queues, on which the worker may block until a job comes."""
+    dropped: tuple[str, ...] = ()
+    """Ids whose jobs have expired or were deleted."""
+    not_lists: tuple[str, ...] = ()
+    """Keys of queues that hold something other than a list."""
+
+
+def task_queue(rq_queue: str, prefix: str = "rq") -> str:
+    """The queue of the tasks for one of RQ's queues: `rq:default` for `default`.
+
+    prefix: that of RQ's keys. A name that coordq does not allow is simplified, and gets a checksum.
+    """
+    name = f"{prefix}:{rq_queue}"
+    if NAME.match(name):
+        return name
+    simple = re.sub(r"[^A-Za-z0-9_.:-]|^[.:-]", "_", name)[:90]
+    return f"{simple}-{crc32(name.encode(errors='replace')):08x}"
+
+
+def task_spec(queue: str, *, attempts: int) -> str:
+    """The spec line of a job's task. attempts: how often a job is started whose worker dies.
+
+    The task allows one more crash, since a worker must claim it once more to fail the job in RQ.
+    """
+    return write_spec(TaskSpec(queue, TASK_NAME, max_attempts=1, max_crashes=attempts + 1))
+
+
+def attempts_of(claim: Claim) -> int:
+    """How often the job of a claim may be started: the `attempts` that `task_spec` was given."""
+    return max(1, claim.spec.max_crashes - 1)
+
+
+def started_entry(job_id: str, claim: Claim) -> str:
+    """The entry that rq/claim makes in RQ's started registry, until the run has its own."""
+    return f"{job_id}:{claim.id}"
+
+
+def is_held(claim: Claim, record: bytes | None) -> bool:
+    """Whether the stored record of a claim's task says "running", with the fence of that claim."""
+    state, _, rest = (record or b"").partition(b" ")
+    return state.startswith(b"r") and rest.startswith(b"%d " % claim.fence)
+
+
+def read_job_args(args: bytes) -> RQJobArgs:
+    """Read the arguments of a task `rq.job`. Raises one of READ_ERRORS if they are others."""
+    fields = read_json(args.decode(errors="replace"))
+    return RQJobArgs(*(str(fields[name]) for name in RQJobArgs._fields))
+
+
+def claim_job(
+    task_id: str,
+    queues: Sequence[RQQueueKeys],
+    *,
+    claimant: str,
+    lease_ms: int,
+    job_prefix: str,
+    suspended_key: str,
+) -> Call[RQClaimResult]:
+    """Claim a task that lost its worker, or take a job from RQ and make it the task `task_id`."""
+
+    def read(reply: Any) -> RQClaimResult:
+        granted, suspended, *lists = reply
+        texts = (tuple(one.decode(errors="replace") for one in found) for found in lists)
+        return RQClaimResult(read_claim(*granted) if granted else None, suspended == 1, *texts)
+
+    words = (word for queue in queues for word in queue)
+    args: tuple[Argument, ...] = (claimant, task_id, lease_ms, job_prefix, suspended_key, *words)
+    return Call("rq/claim", 0, args, read)
+
+
+def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
+    """End a task with its committed outcome, else with `default`.
+
+    The reply is SUCCEEDED, FAILED, CANCELLED; b"open" without any outcome; or b"stale".
+    """
+    return Call("rq/finish", 0, (claim.key, default), bytes)
+
+
+def renew_started(job_prefix: str, started_key: str) -> Call[int]:
+    """Keep RQ from failing jobs that wait to run again. The reply is how many were renewed."""
+    return Call("rq/renew_started", 0, (job_prefix, started_key), int)
+
+
+SEARCH_MAX: Final = 10_000
+"""rq/move looks for a job among so many ids at the front of its queue."""
+DUE_MARGIN_S: Final = 60
+"""rq/move leaves a job to a running scheduler if it is due within this time."""
+CHANGED: Final = "was taken or changed meanwhile"
+DUE: Final = "is due within a minute, and a scheduler runs"
+"""CHANGED and DUE are the reasons why rq/move leaves a job in RQ, as the report words them."""
+
+
+class StoredRQJob(NamedTuple):
+    """A job as it was read, and RQ's keys for it."""
+
+    id: bytes
+    source: str
+    """The key of its queue, or of its scheduled registry."""
+    due_s: float | None
+    """When a scheduled job is due, in seconds since 1970."""
+    scheduler_lock: str
+    """The key of the lock that the scheduler of its queue holds."""
+    fields: Mapping[bytes, bytes]
+    """Its hash. The job is moved only if that is still the same."""
+    keys: tuple[bytes, ...]
+    """The keys of its hash, its dependents, its dependencies and its results."""
+
+
+def move_job(
+    job: StoredRQJob, request: TaskRequest, *, on_full: str | None = None
+) -> Call[EnqueueResult]:
+    """Delete a job and enqueue a task. The reply raises QueueFull, or Conflict: CHANGED or DUE."""
+    call = enqueue(request, on_full=on_full)
+
+    def read(reply: Any) -> EnqueueResult:
+        if reply[0] in {b"changed", b"due"}:
+            raise Conflict(DUE if reply[0] == b"due" else CHANGED)
+        return call.read(reply)
+
+    fields = b"".join(
+        b"%d %d %b%b" % (len(name), len(value), name, value) for name, value in job.fields.items()
+    )
+    score = "" if job.due_s is None else repr(job.due_s)
+    args = (job.id, job.source, score, job.scheduler_lock, fields, *job.keys, *call.args)
+    return Call("rq/move", call.shard, args, read)

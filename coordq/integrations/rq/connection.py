@@ -1,0 +1,253 @@
+"""What RQ's workers need of Redis: a redis-py client, fenced transactions, and a way to wait."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import selectors
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from inspect import signature
+from typing import Any, Final
+
+import redis
+from redis import Redis, RedisError, WatchError
+from redis.client import Pipeline
+from redis.sentinel import Sentinel
+
+from coordq.base import clock
+from coordq.engine.call import Argument
+from coordq.engine.redis_errors import ConnectionLost
+from coordq.engine.redis_url import RedisURL, mask_password
+from coordq.engine.sync_engine import CONNECTION_CLASSES, Engine, RedisPyConnection
+from coordq.engine.wire import CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, connection_options, pack
+from coordq.errors import CoordqError, InvalidSetting
+
+__all__ = ["Pipeline", "Redis", "RedisError", "WatchError"]
+
+BLOCK_S: Final = 30
+REUSE_WITHIN_S: Final = 5.0
+"""A firewall may silently drop an idle connection, and a job would wait for it."""
+Command = tuple[Argument, ...]
+
+
+def check_rq_address(address: RedisURL) -> None:
+    """Raise InvalidSetting unless one script can reach RQ's keys and coordq's at this address."""
+    if address.kind in {"cluster", "fake"}:
+        raise _unusable(address.shown)
+
+
+def check_no_cluster(client: Redis, *, shown: str) -> None:
+    """Raise InvalidSetting if a plain URL, which is `shown`, leads to a node of a Cluster."""
+    with suppress(redis.ResponseError):  # INFO may be forbidden
+        info: Any = client.info("cluster")
+        if info.get("cluster_enabled"):
+            raise _unusable(shown)
+
+
+def _unusable(shown: str) -> InvalidSetting:
+    return InvalidSetting(
+        f"RQ's queues cannot be used at {shown}: one script takes a job from RQ and "
+        "makes its task, so both must be in one database of one server. A single Redis and "
+        "Sentinel work; a Cluster and fake:// do not. Give --url the Redis that RQ uses; "
+        "coordq's other tasks can stay where they are.",
+        url=shown,
+    )
+
+
+class ForkReadyPool(redis.ConnectionPool):
+    """Keeps a spare connection open for forks that run one after the other.
+
+    A fork gets it only within `using_spare`, so no job can leave its state on it. A byte of shared
+    memory says whether the fork has left it open, with every reply read.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._spare: Any = super().make_connection()
+        self._socket: object = None
+        """That of the spare at the fork."""
+        self._spare_owner: tuple[int, int] | None = None
+        """The process and the thread that may take the spare."""
+        self._is_taken = False
+        self._is_clean = mmap.mmap(-1, 1)
+        self._fresh_until = 0.0
+
+    def before_fork(self) -> None:
+        """Open the spare anew, unless it is clean and was used a short time ago."""
+        if isinstance(self._spare, redis.SSLConnection):
+            return  # the state of TLS is in the process
+        if not (self._is_clean[0] and clock.monotonic() < self._fresh_until):
+            self._spare.disconnect()
+            with suppress(RedisError):  # the fork then does without it
+                self._spare.connect()
+        self._socket = self._spare._sock  # noqa: SLF001 - nothing public tells of a reconnection
+        self._fresh_until = clock.monotonic() + REUSE_WITHIN_S
+        self._is_clean[0] = False
+
+    @contextmanager
+    def using_spare(self) -> Iterator[None]:
+        """In a fork: lets this thread use the spare within the block."""
+        self._spare_owner = os.getpid(), threading.get_ident()
+        try:
+            yield
+        finally:
+            self._spare_owner = None
+
+    def get_connection(self, *args: Any, **options: Any) -> Any:
+        """The spare if this thread may use it and it is idle; else one of the pool."""
+        if self._spare_owner == (os.getpid(), threading.get_ident()) and not self._is_taken:
+            self._is_clean[0] = False
+            with suppress(RedisError, OSError):  # the server has closed it
+                if self._has_same_socket() and not self._spare.can_read():
+                    self._is_taken = True
+                    return self._spare
+            self._socket = None
+        return super().get_connection(*args, **options)
+
+    def release(self, connection: Any) -> None:
+        """Take a connection back. redis-py closes one whose reply it has not read."""
+        if connection is self._spare:
+            self._is_taken, self._is_clean[0] = False, self._has_same_socket()
+        else:
+            super().release(connection)
+
+    def _has_same_socket(self) -> bool:
+        return self._socket is not None and self._socket is self._spare._sock  # noqa: SLF001
+
+
+def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -> Redis:
+    """A client for RQ's code, on the engine's server. Raises InvalidSetting on a Cluster."""
+    address = engine.address
+    check_rq_address(address)
+    endpoint = engine.locate(0)
+    options = connection_options(
+        endpoint.kind, dict(endpoint.options), name="", reply_timeout_s=reply_timeout_s
+    )
+    # Each job connects anew, and redis-py would look up its own version on disk each time.
+    if "driver_info" in signature(redis.connection.AbstractConnection).parameters:
+        options["driver_info"] = None
+    else:
+        options |= {"lib_name": None, "lib_version": None}
+    if address.kind != "sentinel":
+        kind = CONNECTION_CLASSES[endpoint.kind]
+        return Redis.from_pool(ForkReadyPool(connection_class=kind, **options))
+    del options["host"], options["port"]
+    sentinel = Sentinel(list(address.hosts), sentinel_kwargs={"socket_timeout": CONNECT_TIMEOUT_S})
+    client: Redis = sentinel.master_for(address.service, ssl=endpoint.kind == "ssl", **options)
+    return client
+
+
+def check_same_database(client: Redis, rq_url: str, *, shown: str) -> None:
+    """Raise InvalidSetting unless `rq_url` leads to the client's database, which is at `shown`."""
+    probe = f"coordq-probe-{os.urandom(8).hex()}"
+    try:
+        with Redis.from_url(rq_url, socket_timeout=CONNECT_TIMEOUT_S) as other:
+            client.set(probe, 1, ex=60)
+            is_same, why = other.delete(probe) == 1, "another server or database"
+    except (RedisError, ValueError) as error:
+        is_same, why = False, f"not usable ({type(error).__name__})"
+    client.delete(probe)
+    if not is_same:
+        raise InvalidSetting(
+            f"RQ_REDIS_URL, {mask_password(rq_url)}, is {why}, and coordq's records are at "
+            f"{shown}. One script takes a job from RQ and makes its task, so both must be in one "
+            "database. Give --url the Redis that RQ uses; coordq's other tasks can stay where "
+            "they are."
+        )
+
+
+def is_outage(error: Exception) -> bool:
+    """Whether an error is about Redis, and not about what one key holds."""
+    return isinstance(error, RedisError) and "WRONGTYPE" not in str(error)
+
+
+def watch_and_get(transaction: Pipeline, *keys: str) -> list[bytes | None]:
+    """Read keys now, and let a transaction that is being filled fail if they change."""
+    transaction.immediate_execute_command("WATCH", *keys)
+    transaction.explicit_transaction = True  # or redis-py sends the next commands one by one
+    values: list[bytes | None] = transaction.immediate_execute_command("MGET", *keys)
+    return values
+
+
+def wait_for_list(key: str) -> Command:
+    """Blocks until a list has an entry, and leaves the list as it is."""
+    return ("BLMOVE", key, key, "LEFT", "LEFT", BLOCK_S)
+
+
+def wait_for_markers(keys: Collection[str]) -> Command:
+    """Blocks until one of coordq's wake-up keys has an entry, and takes it."""
+    return ("BZPOPMIN", *sorted(keys), BLOCK_S)
+
+
+class BlockingCommands:
+    """Waits for the first of several blocking commands, each on a connection of its own.
+
+    Redis has no command that waits for several lists without taking from them.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._connections: dict[Command, RedisPyConnection] = {}
+        self._sent: set[Command] = set()
+        self._selector = selectors.PollSelector()  # epoll's state would be shared with forks
+        self._wake_read, self._wake_write = os.pipe()
+        os.set_blocking(self._wake_write, False)
+        self._selector.register(self._wake_read, selectors.EVENT_READ)
+
+    def wait(self, commands: Collection[Command], timeout_s: float) -> bool:
+        """Wait for one of the commands, for `wake`, or for the timeout; true for a command.
+
+        A command stays sent until it is answered, so the answer may be old. One that fails only
+        lets the time pass.
+        """
+        for command in set(commands) - self._sent:
+            self._send(command)
+        answered = False
+        for key, _ in self._selector.select(timeout_s):
+            if key.data is None:
+                os.read(self._wake_read, 4096)
+                return answered
+            answered |= self._receive(key.data)
+        return answered
+
+    def wake(self) -> None:
+        """End the present or the next wait. Any thread may call this."""
+        with suppress(BlockingIOError):
+            os.write(self._wake_write, b"1")
+
+    def close(self) -> None:
+        """Close the connections."""
+        for command in list(self._connections):
+            self._drop(command)
+        self._selector.close()
+        os.close(self._wake_read)
+        os.close(self._wake_write)
+
+    def _send(self, command: Command) -> None:
+        try:
+            if command not in self._connections:
+                connection = self._connections[command] = self._engine.open_connection(0)
+                self._selector.register(connection.fileno(), selectors.EVENT_READ, command)
+            self._connections[command].send(pack(command))
+        except (ConnectionLost, CoordqError, RedisError):
+            self._drop(command)
+        else:
+            self._sent.add(command)
+
+    def _receive(self, command: Command) -> bool:
+        self._sent.discard(command)
+        try:
+            reply: Any = self._connections[command].receive()
+        except RedisError:
+            self._drop(command)
+            return False
+        return reply is not None
+
+    def _drop(self, command: Command) -> None:
+        for key in list(self._selector.get_map().values()):
+            if key.data == command:
+                self._selector.unregister(key.fd)
+        if (connection := self._connections.pop(command, None)) is not None:
+            connection.close()

@@ -1,0 +1,45 @@
+"""Checks that RQ's jobs can run here, before a worker starts its children."""
+
+from __future__ import annotations
+
+from importlib import import_module, metadata
+
+from coordq.base.settings import rq_key_prefix
+from coordq.engine.redis_url import parse
+from coordq.errors import InvalidSetting
+from coordq.integrations.rq.connection import check_rq_address
+from coordq.work.worker.settings import WorkerSettings
+
+
+def check_settings(settings: WorkerSettings) -> None:
+    """Raise InvalidSetting without a fitting rq, or for a server that RQ cannot use."""
+    check_rq_installed()
+    check_rq_address(parse(settings.url))
+
+
+def check_rq_installed() -> None:
+    """Raise InvalidSetting unless rq>=2.12,<4 is installed, and follows RQ_KEY_PREFIX."""
+    try:
+        version = metadata.version("rq")
+    except metadata.PackageNotFoundError:
+        raise InvalidSetting("RQ's jobs need the package rq: pip install 'coordq[rq]'.") from None
+    numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
+    if not (2, 12) <= numbers < (4,):
+        raise InvalidSetting(
+            f"rq {version} is installed, and coordq needs rq>=2.12,<4: pip install 'coordq[rq]'."
+        )
+    if rq_key_prefix() != "rq":  # only then is it worth importing rq into a worker's parent
+        _check_key_prefix(version)
+
+
+def _check_key_prefix(version: str) -> None:
+    """`coordq why`, `list` and `top` have no rq to ask, so the variable must be true."""
+    try:
+        used = getattr(import_module("rq.defaults"), "RQ_KEY_PREFIX", "rq")
+    except ValueError as error:
+        raise InvalidSetting(f"{error}.") from None
+    if used != rq_key_prefix():
+        raise InvalidSetting(
+            f"RQ_KEY_PREFIX is {rq_key_prefix()!r}, but rq {version} ignores it, and its keys "
+            f"begin with {used!r}. Unset the variable, or use rq 3 here and in the producers."
+        )

@@ -1,0 +1,1 @@
+"""Shows RQ's jobs in `why`, `list`, `show` and `top`."""

@@ -1,0 +1,252 @@
+# Generated from ../explain.py by scripts/generate_sync_client.py: do not edit.
+"""Explains the state of one of RQ's jobs, and whether coordq can cancel or retry it."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from shlex import quote
+from typing import Final
+
+from coordq.base.clock import redis_now_ms
+from coordq.base.durations import format_duration
+from coordq.base.untrusted_data import TIME_MAX_MS
+from coordq.base.wording import pluralize
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict, TaskNotFound
+from coordq.integrations.rq import keys as rq_keys
+from coordq.integrations.rq.model import RQJob, is_continued, job_id_of, read_time
+from coordq.integrations.rq.views._sync import jobs
+from coordq.integrations.rq.views._sync.jobs import try_command
+from coordq.work.explain._sync.api import explain_task
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.queues._sync.api import read_stats
+
+POSITION_MAX: Final = 10_000
+"""How far a queue is searched for a job."""
+READ_MAX: Final = 100
+"""How many workers, or jobs that it depends on, are read for one job."""
+NAMED_MAX: Final = 5
+"""How many of the jobs that it depends on are named in an explanation."""
+_SENTENCE_BY_STATUS: Final = {
+    "finished": "It has finished. Its result is in RQ: `job.return_value()`.",
+    "canceled": "It was canceled in RQ, and does not run unless it is enqueued again.",
+    "created": "It was saved, but not enqueued: call `queue.enqueue_job(job)`.",
+    "ready_to_enqueue": (
+        "The jobs that it depends on have ended. RQ enqueues it now, or when a worker of its queue "
+        "next cleans the registries."
+    ),
+}
+
+
+def explain_task_or_job(engine: Engine, given: str) -> str:
+    """Explains a task, a flow, or an RQ job. Raises TaskNotFound."""
+    if not isinstance(given, str) or not jobs.has_rq(engine):
+        return explain_task(engine, given)
+    with suppress(TaskNotFound):
+        if job_id_of(task := (engine.run(queries.get_task(given))).task):
+            return _explain_by_task(engine, task)
+    with suppress(TaskNotFound):
+        return explain_task(engine, given)
+    return explain_job(engine, jobs.find_job(engine, given))
+
+
+def _explain_by_task(engine: Engine, task: Task) -> str:
+    job_id = job_id_of(task)
+    try:
+        job = jobs.find_job(engine, job_id)
+    except TaskNotFound:
+        gone = f"RQ's job {job_id} has expired or was deleted."
+        if is_continued(task):
+            return f"{gone} This task was an earlier run of it ({task.reason})."
+        if task.state is TaskState.FAILED:
+            return f"{gone} It had failed: {(task.error or {}).get('message')}"
+        return f"{gone} Its task: {explain_task(engine, task.id)}"
+    return f"RQ's job {job_id}: {explain_job(engine, job)}"
+
+
+def explain_job(engine: Engine, job: RQJob) -> str:
+    """Says what a job does or waits for, and what to do about it."""
+    task = jobs.current_task(engine, job)
+    if task and not task.state.ended and job.status in {"started", "failed", "stopped"}:
+        return _explain_unfinished_task(engine, job, task)
+    match job.status:
+        case "queued":
+            sentence = _explain_queued(engine, job)
+        case "scheduled":
+            sentence = _explain_scheduled(engine, job)
+        case "deferred":
+            sentence = _explain_deferred(engine, job)
+        case "started":
+            sentence = _explain_started(engine, job, task)
+        case "failed" | "stopped":
+            what = f"failed: {_last_error(job)}" if job.status == "failed" else "was stopped"
+            way = f"coordq retry {quote(job.id)}" if task else _requeue_command(job)
+            sentence = f"It {what}. Run it again with `{way}`."
+        case "rate_limited":
+            sentence = (
+                f"It waits for RQ's rate limit {job.rate_limit!r}: it is enqueued when enough of "
+                "the other jobs with that key have ended."
+            )
+        case _:
+            sentence = _SENTENCE_BY_STATUS.get(
+                job.status, f"RQ has it with the unknown status {job.status!r}."
+            )
+    return sentence
+
+
+def _explain_unfinished_task(engine: Engine, job: RQJob, task: Task) -> str:
+    if task.state is TaskState.RUNNING:
+        return explain_task(engine, task.id)
+    cause = "Its run was interrupted" if job.status == "started" else "It was retried"
+    if not (obstacle := _suspension(engine)):
+        obstacle, workers = _coordq_workers(engine, job)
+        if not obstacle and not workers:
+            obstacle = f"Only a coordq worker can do that: start `{_worker_command(job)}`."
+    return f"{cause}, and it waits to run again. {obstacle or 'It is ahead of the queued jobs.'}"
+
+
+def _explain_queued(engine: Engine, job: RQJob) -> str:
+    key = rq_keys.queue(job.queue)
+    position = try_command(engine, "LPOS", key, job.id, "MAXLEN", POSITION_MAX)
+    length = try_command(engine, "LLEN", key) or 0
+    if position is None and length <= POSITION_MAX:
+        return (
+            f"RQ has it as queued, but it is not in queue {job.queue!r}: a worker has just taken "
+            "it. If this lasts, it was lost: enqueue it again."
+        )
+    place = f"beyond the first {POSITION_MAX}" if position is None else f"number {position + 1}"
+    start = f"It is queued in {job.queue!r}, {place} of {length}."
+    obstacle, workers = _coordq_workers(engine, job)
+    if obstacle := _suspension(engine) or obstacle:
+        return f"{start} {obstacle}"
+    if workers:
+        return f"{start} It waits its turn: the queue has {pluralize(workers, 'coordq worker')}."
+    seen_ms = []
+    for worker in try_command(engine, "SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX) or ():
+        beat = try_command(engine, "HGET", worker.decode(errors="replace"), "last_heartbeat")
+        seen_ms += [read_time(beat)] if beat else []
+    if not seen_ms:
+        return f"{start} No worker serves that queue: start `{_worker_command(job)}`."
+    return (
+        f"{start} No coordq worker serves that queue; RQ lists {pluralize(len(seen_ms), 'worker')} "
+        f"for it, last seen {_age(max(seen_ms))} ago."
+    )
+
+
+def _suspension(engine: Engine) -> str:
+    suspended = try_command(engine, "EXISTS", rq_keys.suspended())
+    return "RQ is suspended: no job starts until `rq resume`." if suspended else ""
+
+
+def _coordq_workers(engine: Engine, job: RQJob) -> tuple[str, int]:
+    """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
+    stats, name = read_stats(engine), job.task_queue
+    if any(queue.paused and queue.name == name for queue in stats.queues):
+        return f"coordq's workers take no job from it until `coordq queue resume {name}`.", 0
+    if engine.execute(0, "EXISTS", keys.read_only(keys.root(engine.namespace, 0))):
+        return "coordq's workers take no job while the fleet is read-only: see `coordq top`.", 0
+    infos = (worker.info for worker in stats.workers if name in worker.info.get("queues", ()))
+    return "", sum(info.get("state", "running") == "running" for info in infos)
+
+
+def _explain_scheduled(engine: Engine, job: RQJob) -> str:
+    score = try_command(engine, "ZSCORE", rq_keys.scheduled(job.queue), job.id)
+    if score is None:
+        return "RQ has it as scheduled, but with no time. If this lasts, enqueue it again."
+    left_ms = int(min(max(float(score) * 1000, 0), TIME_MAX_MS)) - redis_now_ms()
+    when = f"in {format_duration(left_ms)}" if left_ms > 0 else f"{format_duration(-left_ms)} ago"
+    start = f"It is scheduled{' to run again' if job.started_ms else ''}, due {when}."
+    if try_command(engine, "EXISTS", rq_keys.scheduler_lock(job.queue)):
+        return f"{start} A scheduler runs for queue {job.queue!r}, and will enqueue it."
+    return (
+        f"{start} No scheduler runs for queue {job.queue!r}, so nothing enqueues it: start "
+        f"`{_worker_command(job)}`."
+    )
+
+
+def _explain_deferred(engine: Engine, job: RQJob) -> str:
+    waiting: dict[str, str] = {}
+    for job_id in job.depends_on[:READ_MAX]:
+        status = try_command(engine, "HGET", rq_keys.job(job_id), "status") or b"expired or deleted"
+        if status != b"finished":
+            waiting[job_id] = status[:30].decode(errors="replace")
+    if not waiting:
+        if len(job.depends_on) > READ_MAX:
+            return f"It is deferred until {len(job.depends_on)} other jobs have finished."
+        return "It is deferred, but waits for no unfinished job. If this lasts, enqueue it again."
+    named = [f"{job_id} ({status})" for job_id, status in waiting.items()][:NAMED_MAX]
+    more = " and more" if len(waiting) > NAMED_MAX or len(job.depends_on) > READ_MAX else ""
+    advice = "Ask `coordq why` about them."
+    if {"failed", "stopped", "canceled"} & set(waiting.values()):
+        advice = "A failed, stopped or canceled job has to run again first: ask `coordq why` how."
+    return f"It is deferred until these jobs have finished: {', '.join(named)}{more}. {advice}"
+
+
+def _explain_started(engine: Engine, job: RQJob, task: Task | None) -> str:
+    abandoned = "RQ fails or retries it as abandoned when a worker next cleans the registries"
+    if task:
+        return f"RQ has it as started, but its task {task.id} has {_ended(task)}: {abandoned}."
+    if not try_command(engine, "EXISTS", rq_keys.worker(job.worker)):
+        return f"It was started on RQ's worker {job.worker}, which is gone: {abandoned}."
+    return (
+        f"It was started {_age(job.started_ms)} ago on RQ's worker {job.worker}. It has no lease: "
+        "if that worker dies, coordq does not run it again."
+    )
+
+
+def _ended(task: Task) -> str:
+    return f"ended as {task.state} ({task.reason})" if task.reason else f"ended as {task.state}"
+
+
+def _last_error(job: RQJob) -> str:
+    """What follows the last frame of the job's traceback."""
+    end = re.split(r'(?m)^  File ".*\n(?:  .*\n)*', job.error)[-1]
+    return " ".join(end.split())[: jobs.TEXT_MAX].removesuffix(".") or "RQ has kept no error"
+
+
+def _age(since_ms: int) -> str:
+    return format_duration(max(0, redis_now_ms() - since_ms))
+
+
+def _worker_command(job: RQJob) -> str:
+    return f"coordq worker --rq {quote(job.queue)}"
+
+
+def _requeue_command(job: RQJob) -> str:
+    return f"rq requeue --queue {quote(job.queue)} {quote(job.id)}"
+
+
+def task_to_cancel(engine: Engine, job: RQJob) -> str:
+    """The id of the task that runs a job. Without one, a Conflict says how to cancel it in RQ."""
+    task = jobs.current_task(engine, job)
+    if task and task.state is TaskState.RUNNING:
+        return task.id
+    if task and not task.state.ended:
+        way = f"`Job.fetch({job.id!r}, connection).cancel()` keeps it from running again"
+    elif job.status in {"finished", "failed", "stopped", "canceled"}:
+        way = "there is nothing to cancel"
+    elif job.status == "started":
+        way = f"stop it with `rq.command.send_stop_job_command(connection, {job.id!r})`"
+    else:
+        way = f"cancel it with `Job.fetch({job.id!r}, connection).cancel()`"
+    raise _refusal(job, f"no coordq worker runs it: {way}")
+
+
+def task_to_retry(engine: Engine, job: RQJob) -> str:
+    """The id of the task in which a job has failed or was stopped. Raises Conflict without one."""
+    if job.status == "scheduled":
+        way = f"queue.scheduled_job_registry.requeue({job.id!r})"
+        raise _refusal(job, f"only RQ can enqueue it earlier: `{way}`")
+    if job.status not in {"failed", "stopped"}:
+        raise _refusal(job, "only failed or stopped jobs can be retried")
+    if task := jobs.current_task(engine, job):
+        return task.id
+    raise _refusal(job, f"coordq has no task for that run: use `{_requeue_command(job)}`")
+
+
+def _refusal(job: RQJob, reason: str) -> Conflict:
+    message = f"RQ's job {job.id} is {job.status}, and {reason}."
+    return Conflict(message, id=job.id, state=job.status)

@@ -1,0 +1,360 @@
+"""A worker's child process for RQ's jobs: to RQ it is one worker, and runs one job at a time.
+
+Its parent is the same as for tasks, and so are the messages (`worker/ipc.py`). The main thread runs
+RQ's loop. A second thread follows the parent and watches the job; a third is the scheduler.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final
+
+from rq import Queue, Worker
+from rq.command import parse_payload
+from rq.job import Job
+from rq.worker import DequeueStrategy, WorkerStatus
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.settings import rq_url
+from coordq.engine.sync_engine import Engine, open_engine
+from coordq.errors import CoordqError
+from coordq.integrations.rq.calls import TASK_NAME
+from coordq.integrations.rq.connection import (
+    ForkReadyPool,
+    Pipeline,
+    RedisError,
+    check_no_cluster,
+    check_same_database,
+    open_rq_redis,
+)
+from coordq.integrations.rq.worker import application, horse
+from coordq.integrations.rq.worker.claiming_worker import ClaimingWorker, JobRun, KillReason
+from coordq.integrations.rq.worker.job_claims import AGENT_NAME, JobClaims, task_queue_of
+from coordq.integrations.rq.worker.job_scheduler import JobScheduler
+from coordq.work.worker import ipc
+from coordq.work.worker.child_start import ChildStart, start_child
+from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.ipc import Message
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.shared_claim_table import CounterField
+
+RQ_REPLY_TIMEOUT_S: Final = 415.0
+"""As in `rq worker`: a job may use its connection for blocking commands."""
+SCHEDULER_INTERVAL_S: Final = 0.5
+REDIS_TIMEOUT_S: Final = 3.0
+"""After so long without Redis the main thread looks whether it has been told to end."""
+_KILL_TEXTS: Final = {
+    "lost": "its lease is lost, or no heartbeat is answered",
+    "cancelled": "its task is cancelled",
+    "shutdown": "the worker shuts down",
+    "timeout": "it is blocked past its timeout",
+}
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ChildWorker(ClaimingWorker):
+    """What RQ's worker does differently under a parent."""
+
+    child: RQChildMain
+    _heartbeat_due = 0.0
+
+    def _install_signal_handlers(self) -> None:
+        signal.signal(signal.SIGTERM, lambda *_: self.child.on_term())
+
+    def handle_payload(self, message: Any) -> None:
+        """Carry out one of RQ's commands. `shutdown` is for the whole worker."""
+        try:
+            if parse_payload(message)["command"] == "shutdown":
+                self.child.send({"event": "shutdown"})
+            else:
+                super().handle_payload(message)
+        except Exception as error:  # noqa: BLE001 - or no later command would be read
+            _log.warning("a command for RQ's worker is ignored: %r", error)
+
+    def heartbeat(self, timeout: int | None = None, pipeline: Pipeline | None = None) -> None:
+        """Leaves out the heartbeats that RQ sends after each job, but for one a second."""
+        if timeout is None and pipeline is None:
+            if clock.monotonic() < self._heartbeat_due:
+                return
+            self._heartbeat_due = clock.monotonic() + 1
+        super().heartbeat(timeout, pipeline)
+
+    def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
+        """Leaves out RQ's "idle" after each job: the next claim that finds nothing reports it."""
+        if state != WorkerStatus.IDLE or self.job_run is None:
+            super().set_state(state, pipeline)
+
+    def fork_work_horse(self, job: Job, queue: Queue) -> None:
+        """Fork a horse that has a connection for RQ's records already."""
+        if isinstance(pool := self.connection.connection_pool, ForkReadyPool):
+            pool.before_fork()
+        super().fork_work_horse(job, queue)
+
+    def _using_spare(self) -> AbstractContextManager[None]:
+        """For RQ's records around a job. Jobs and callbacks open connections of their own."""
+        pool = self.connection.connection_pool
+        if self.is_horse and isinstance(pool, ForkReadyPool):
+            return pool.using_spare()
+        return nullcontext()
+
+    def prepare_job_execution(self, *args: Any, **kwargs: Any) -> None:
+        with self._using_spare():
+            super().prepare_job_execution(*args, **kwargs)
+
+    def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
+        with self._using_spare():
+            super().handle_execution_ended(job, queue, heartbeat_ttl)
+
+    def handle_job_success(self, *args: Any, **kwargs: Any) -> None:
+        with self._using_spare():
+            super().handle_job_success(*args, **kwargs)
+
+    def unsubscribe(self) -> None:
+        """Leaves that to the exit: RQ's way may wait a minute for redis-py's thread."""
+
+    def on_idle(self) -> None:
+        self.child.on_idle()
+
+    def log_start(self, job: Job, queue: Queue) -> None:
+        _log.info("%s: %s (%s)", queue.name, job.description, job.id)
+
+    def execute_job(self, job: Job, queue: Queue) -> None:
+        """Run a job, and log its success here: a horse must copy each page that it touches."""
+        began, succeeded = clock.monotonic(), self.claims.succeeded
+        super().execute_job(job, queue)
+        if self.claims.succeeded > succeeded:
+            _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, clock.monotonic() - began)
+        self.child.on_job_end()
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it takes no more jobs."""
+        return self._stop_requested
+
+    def drain(self) -> None:
+        """End after the running job. Any thread may call this."""
+        self._stop_requested = True
+        self.claims.wake()
+
+
+class RQChildMain:
+    """One child process, from its settings to its exit. Raises CoordqError, RedisError."""
+
+    def __init__(self, start: ChildStart, engine: Engine) -> None:
+        settings, rq = start.settings, start.settings.rq
+        assert rq is not None
+        self._start, self._settings, self._rq = start, settings, rq
+        engine.ignore_forks()
+        self._claims = JobClaims(
+            engine,
+            start.claim_table,
+            name=start.name,
+            lease_ms=settings.lease_ms,
+            attempts=rq.attempts,
+        )
+        connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
+        name = start.name.replace("/", "-")
+        check_no_cluster(connection, shown=engine.address.shown)
+        if other_url := rq_url():
+            check_same_database(connection, other_url, shown=engine.address.shown)
+        self._worker = application.build_worker(ChildWorker, rq, connection, name=name)
+        self._worker.claims, self._worker.child = self._claims, self
+        self._worker.get_redis_server_version()
+        if start.name.endswith("/0.0"):  # the worker's first child, so it is logged once
+            application.warn_of_unknown_queues(self._worker, engine.address.shown)
+        self._scheduler = JobScheduler(
+            application.queues_on(self._worker, open_rq_redis(engine)),
+            name=name,
+            lease_s=settings.lease_s,
+            on_lead=self._claims.renew_started,
+        )
+        self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
+        self._ended = threading.Event()
+        self._stop_at = float("inf")
+        """When a running job is interrupted for a shutdown."""
+        self._last_cancel: tuple[str, str] = ("", "")
+        """The claim that the parent has cancelled last, and why."""
+        self._asked_round = 0
+        """Burst: the parent's latest question whether this child is idle."""
+        self._checked_round = 0
+        """The latest question that came before the present claim began."""
+        self._answered_round = 0
+
+    def run(self) -> int:
+        """Run jobs until told to stop; returns the exit code."""
+        while self._scheduler.run_once() and self._settings.burst:
+            pass
+        self.send(self._ready_message())
+        BackgroundTasks.start_thread(self._follow_parent)
+        scheduling = BackgroundTasks.start_thread(self._schedule)
+        gc.freeze()  # a collection in a horse would copy every page of this process
+        fair = DequeueStrategy.ROUND_ROBIN if self._rq.fair else DequeueStrategy.DEFAULT
+        level = self._settings.log_level.replace("info", "warning")  # see ChildWorker.execute_job
+        try:
+            self._worker.work(logging_level=level, dequeue_strategy=fair)
+        except RedisError as error:
+            _log.warning("RQ's record of this worker cannot be written: %s", error)
+        self._ended.set()
+        scheduling.join(1.0)
+        self._claims.write_counters()
+        if not self._worker.is_draining:
+            return 1
+        self.send({"event": "bye"})
+        return 0
+
+    def send(self, message: Message) -> None:
+        """Send the parent a message."""
+        ipc.send(self._start.socket, message)
+
+    def _ready_message(self) -> Message:
+        agent = {"name": AGENT_NAME, "role": "", "capabilities": [], "tasks": [TASK_NAME]}
+        return {
+            "event": "ready",
+            "agents": [agent],
+            "profiles": [{}],
+            "queues": [task_queue_of(queue) for queue in self._worker.queues],
+            "schedules": [],
+            "groups": {},
+            "example": "",
+        }
+
+    def _schedule(self) -> None:
+        pause_s = SCHEDULER_INTERVAL_S
+        while not self._ended.wait(pause_s):
+            try:
+                pause_s = 0 if self._scheduler.run_once() else SCHEDULER_INTERVAL_S
+            except Exception:  # noqa: BLE001 - raised by a job class of the user's
+                _log.exception("scheduled jobs could not be enqueued")
+                pause_s = self._settings.beat_s
+        self._scheduler.resign()
+
+    # -- in the main thread --------------------------------------------------------------------
+
+    def on_idle(self) -> None:
+        """Burst: tell the parent once a claim that began after its question has found nothing."""
+        if self._checked_round != self._answered_round:
+            self._answered_round = self._checked_round
+            self.send(
+                {"event": "idle", "round": self._checked_round, "started": self._claims.started}
+            )
+        if self._asked_round != self._checked_round:
+            self._checked_round = self._asked_round
+            self._claims.wake()
+
+    def on_job_end(self) -> None:
+        """Ask for a successor after too many jobs, or for too much memory."""
+        if self._recycling.reached(self._claims.started):
+            self._retire(f"it has started {self._claims.started} jobs")
+        elif reason := self._recycling.memory_excess():
+            self._retire(reason)
+
+    def on_term(self) -> None:
+        """TERM for this child alone: end after the running job."""
+        self._stop_at = min(self._stop_at, clock.monotonic() + self._settings.drain_timeout_s)
+        self._retire("it was asked to end")
+
+    def _retire(self, reason: str) -> None:
+        if not self._worker.is_draining:
+            self.send({"event": "retiring", "reason": reason})
+            self._worker.drain()
+
+    # -- in the thread that follows the parent -------------------------------------------------
+
+    def _follow_parent(self) -> None:
+        poll = select.poll()
+        poll.register(self._start.socket, select.POLLIN)
+        while not self._ended.is_set():
+            if poll.poll(self._settings.tick_s * 1000):
+                message = _receive(self._start.socket)
+                if message is None:
+                    _log.warning("the parent process has died: giving the job back")
+                    poll.unregister(self._start.socket)
+                self._handle(message or {"do": "stop"})
+            self._start.claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
+            self._claims.write_counters()
+            self._watch_job()
+
+    def _handle(self, message: Message) -> None:
+        match message.get("do"):
+            case "cancel":
+                self._last_cancel = (str(message.get("member")), str(message.get("reason")))
+            case "drain":
+                self._worker.drain()
+            case "stop":
+                self._stop_at = 0.0
+                self._worker.drain()
+            case "ping":
+                self.send({"event": "pong", "id": message["id"]})
+            case "check":
+                self._asked_round = int(message["round"])
+                self._claims.wake()
+
+    def _watch_job(self) -> None:
+        """Kill the job if it must end. Each tick repeats that, as its horse may be new."""
+        run = self._worker.job_run
+        if run is None or not (reason := self._reason_to_kill(run)):
+            return
+        if not run.kill_reason:
+            _log.warning("job %s is killed: %s", run.job.id, _KILL_TEXTS[reason])
+        run.kill(reason)
+        if not isinstance(self._worker, Worker):  # the job runs in this process
+            exit_now(1)
+
+    def _reason_to_kill(self, run: JobRun) -> KillReason:
+        now, (member, reason) = clock.monotonic(), self._last_cancel
+        if member == run.claim.key:
+            return "lost" if reason == "lost" else "cancelled"
+        if self._claims.unconfirmed_s() > self._settings.lease_s - self._settings.beat_s:
+            return "lost"
+        if now >= self._stop_at:
+            return "shutdown"
+        return "timeout" if 0 < horse.deadline() < now else ""
+
+
+def _receive(sock: socket.socket) -> Message | None:
+    try:
+        return ipc.receive(sock)
+    except OSError:
+        return None
+
+
+def main(argv: list[str]) -> int:
+    """The entry of the process: reads its settings, imports what they name, runs."""
+    start = start_child(argv)
+    if start is None:
+        return 0
+    settings = start.settings
+    for handler in logging.getLogger().handlers:  # no horse may be forked while a thread logs
+        os.register_at_fork(before=handler.acquire, after_in_parent=handler.release)
+    try:
+        engine = open_engine(
+            settings.url,
+            namespace=settings.namespace,
+            redis_timeout_s=REDIS_TIMEOUT_S,
+            name=f"coordq:{start.name}",
+        )
+        child = RQChildMain(start, engine)
+    except CoordqError as error:
+        ipc.send(start.socket, {"event": "broken", "code": error.code, "message": error.message})
+        code = 1
+    except RedisError as error:
+        _log.error("RQ's worker cannot start: %s", error)
+        code = 1
+    else:
+        code = child.run()
+    force_exit_later(code)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv))

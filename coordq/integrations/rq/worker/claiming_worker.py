@@ -1,0 +1,430 @@
+"""Makes one of RQ's worker classes claim its jobs through coordq.
+
+RQ's loop and `execute_job` stay. What changes is where a job comes from, that its outcome is
+fenced, and what follows a crash. The signatures of some hooks differ between RQ's majors, so their
+arguments are passed on as they come.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import random
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+
+from rq import Queue, worker_registration
+from rq.job import Job, JobStatus
+from rq.timeouts import JobTimeoutException
+from rq.utils import now
+from rq.worker import BaseWorker, SpawnWorker, WorkerStatus
+
+from coordq.base import clock
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.errors import CoordqError, InvalidOption
+from coordq.integrations.rq.calls import (
+    RETURNED,
+    SKIPPED,
+    RQClaimResult,
+    attempts_of,
+    read_job_args,
+    started_entry,
+)
+from coordq.integrations.rq.connection import Pipeline, RedisError, is_outage
+from coordq.integrations.rq.worker import horse, outcomes
+from coordq.integrations.rq.worker.job_claims import RETRY_S, CommitRefused, JobClaims
+from coordq.integrations.rq.worker.recovery import (
+    JobNotWanted,
+    UnreadableJob,
+    load_job,
+    redo_steps_after_commit,
+)
+from coordq.work.process.redis_outages import OutageLog
+from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
+from coordq.work.worker.shared_claim_table import CounterField
+
+if TYPE_CHECKING:
+    from rq import Worker as _RQWorker
+else:
+    _RQWorker = object
+
+POLL_S: Final = 1.0
+"""A wake-up may be lost, and `rq resume` sends none: an idle worker claims so often."""
+MISS_PAUSE_S: Final = 0.002
+"""A job wakes all idle workers. Those that miss it pause up to so long for each worker there is."""
+
+KillReason = Literal["", "rq", "cancelled", "timeout", "lost", "shutdown"]
+"""rq: by one of RQ's commands, or its last resort for timeouts."""
+
+M = TypeVar("M", bound="ClaimingWorker")
+
+_log = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True)
+class JobRun:
+    """One run of a claimed job. A horse has a copy of its own."""
+
+    job: Job
+    claim: Claim
+    horse_pid: int = 0
+    kill_reason: KillReason = ""
+    """Why the horse was killed on purpose."""
+    exit_status: int | None = 0
+    """Of the horse, as `wait` has it."""
+    horse_died: bool = False
+    """It has ended, and RQ does not have the job as finished or failed."""
+    redis_failed: bool = False
+    """RQ could not write its records. That is no failure of the job."""
+    error: BaseException | None = None
+    outcome: bytes = b""
+    """For the transaction that RQ is about to commit."""
+
+    def kill(self, reason: KillReason, number: int = signal.SIGKILL) -> None:
+        """Kill the horse, if there is one by now. Any thread may call this."""
+        self.kill_reason = self.kill_reason or reason
+        if pid := self.horse_pid:
+            horse.kill_horse(pid, number)
+
+
+def with_mixin(mixin: type[M], base: type[BaseWorker]) -> type[M]:
+    """A subclass of an RQ worker class. Raises InvalidOption for one that cannot be fenced."""
+    if issubclass(base, SpawnWorker):
+        raise InvalidOption(
+            f"{base.__name__} cannot be used with coordq: its jobs could not be fenced. "
+            "Use rq.Worker, rq.SimpleWorker, or a subclass of them."
+        )
+    return type(base.__name__, (mixin, base), {"__module__": mixin.__module__})
+
+
+class ClaimingWorker(_RQWorker):
+    """The mixin. Set `claims` before `work`. A job without a claim is handled as RQ would."""
+
+    claims: JobClaims
+    job_run: JobRun | None = None
+    _worker_count = 1
+    _forked_by = 0
+
+    def on_idle(self) -> None:
+        """Called each time that there is no job to claim."""
+
+    # -- claiming ------------------------------------------------------------------------------
+
+    def dequeue_job_and_maintain_ttl(
+        self, timeout: int | None, max_idle_time: int | None = None
+    ) -> tuple[Job, Queue] | None:
+        """Claim a job. timeout: None in a burst, which does not wait."""
+        idle_s = 0 if timeout is None else math.inf if max_idle_time is None else max_idle_time
+        give_up_at, outage = clock.monotonic() + idle_s, OutageLog(_log)
+        beat_at, was_woken = clock.monotonic() + self.dequeue_timeout / 3, False
+        while not self._stop_requested:
+            try:
+                if clock.monotonic() >= beat_at:
+                    beat_at = clock.monotonic() + self.dequeue_timeout / 3
+                    self._maintain()
+                found = self.claims.claim(self._ordered_queues)
+                if found is not None and found.claim is not None and (loaded := self._load()):
+                    return loaded
+                if found is not None and (found.claim or found.dropped):
+                    continue
+                self._report_idle(found)
+                outage.answered()
+            except (CoordqError, RedisError) as error:
+                outage.failed(error)
+                found = None
+            if (left_s := give_up_at - clock.monotonic()) <= 0:
+                break
+            if was_woken:
+                time.sleep(random.uniform(0, min(POLL_S, MISS_PAUSE_S * (self._worker_count - 1))))
+            empty, pause_s = (found.empty, POLL_S) if found else ((), RETRY_S)
+            was_woken = self.claims.wait(self.queues, empty, min(left_s, pause_s))
+        return None
+
+    def _maintain(self) -> None:
+        self.heartbeat()
+        self._worker_count = max(1, self.count(self.connection))
+        if self.should_run_maintenance_tasks:
+            self.run_maintenance_tasks()
+
+    def _report_idle(self, found: RQClaimResult | None) -> None:
+        if found is None:
+            return
+        state = WorkerStatus.SUSPENDED if found.suspended else WorkerStatus.IDLE
+        if self.get_state() != state:
+            self.set_state(state)
+            if found.suspended:
+                _log.info("RQ is suspended: no job starts until `rq resume`")
+        self.on_idle()
+
+    def _load(self) -> tuple[Job, Queue] | None:
+        """The job of the new claim; None if its task has ended without a run."""
+        claim = self.claims.held
+        assert claim is not None
+        try:
+            args = read_job_args(claim.args)
+            queue = {one.name: one for one in self.queues}[args.queue]
+        except READ_ERRORS:
+            self._end_without_job(UnreadableJob("The task names no job of this worker's queues."))
+            return None
+        if claim.version > FIRST_CLAIM_VERSION and self.claims.finish():
+            # its outcome was committed before a crash
+            redo_steps_after_commit(queue, args.job)
+            return None
+        if queue.serializer is not self.serializer:  # in RQ that of the worker counts
+            options: dict[str, Any] = {"job_class": self.job_class, "serializer": self.serializer}
+            queue = self.queue_class(queue.name, self.connection, **options)
+        try:
+            job = load_job(queue, claim, args)
+        except (JobNotWanted, UnreadableJob) as error:
+            self._end_without_job(error, args.job)
+            self.connection.zrem(queue.started_job_registry.key, started_entry(args.job, claim))
+            return None
+        except Exception as error:
+            self.claims.release(crashed=not is_outage(error))
+            raise RedisError(f"job {args.job} cannot be loaded: {error!r}") from error
+        self.job_run = JobRun(job, claim)
+        self.reorder_queues(reference_queue=queue)
+        job.redis_server_version = self.redis_server_version
+        self.log_start(job, queue)
+        return job, queue
+
+    def log_start(self, job: Job, queue: Queue) -> None:
+        """Log a claimed job, as RQ does."""
+        shown = f"{job.description} ({job.id})" if self.log_job_description else job.id
+        self.log.info("Worker %s: %s: %s", self.name, queue.name, shown)
+
+    def _end_without_job(self, error: Exception, job_id: str = "?") -> None:
+        _log.warning("job %s does not run: %s", job_id, error)
+        if isinstance(error, JobNotWanted):
+            self.claims.finish(outcomes.cancelled(SKIPPED, f"the job did not run: {error}"))
+        else:
+            self.claims.finish(outcomes.failed(error))
+
+    def check_for_suspension(self, burst: bool) -> None:  # noqa: FBT001 - RQ's signature
+        """Does nothing: the script that claims also checks this."""
+
+    # -- running -------------------------------------------------------------------------------
+
+    def _run_of(self, job: Job) -> JobRun | None:
+        return self.job_run if self.job_run is not None and self.job_run.job is job else None
+
+    def execute_job(self, job: Job, queue: Queue) -> None:
+        """Run a job in RQ's way. Then end its task, or give it back if nothing was committed."""
+        if (run := self._run_of(job)) is None:
+            super().execute_job(job, queue)
+            return
+        try:
+            with suppress(CommitRefused):
+                super().execute_job(job, queue)
+        except RedisError as error:
+            _log.warning("job %s: RQ's records cannot be written: %s", job.id, error)
+            run.redis_failed = is_outage(error)  # a damaged key would hold up the queue for ever
+        finally:
+            self._end_run(run)
+        if not self.claims.finish():
+            self.claims.release(crashed=not run.redis_failed and run.kill_reason != "lost")
+            time.sleep(RETRY_S if run.redis_failed else 0)
+        elif run.exit_status:
+            redo_steps_after_commit(queue, job.id)
+
+    def _end_run(self, run: JobRun) -> None:
+        if run.horse_pid:  # an error has ended the wait for it
+            run.kill("lost")
+            self.wait_for_horse()
+        horse.clear_deadline()
+        self.job_run = self._stopped_job_id = self.execution = None
+        self._horse_pid = 0
+
+    def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
+        """RQ enters a run in the started registry with "busy". That replaces the claim's entry."""
+        super().set_state(state, pipeline)
+        if state == WorkerStatus.BUSY and pipeline is not None and (run := self.job_run):
+            pipeline.zrem(run.job.started_job_registry.key, started_entry(run.job.id, run.claim))
+
+    def fork_work_horse(self, job: Job, queue: Queue) -> None:
+        """Fork, and tell the parent which process group to kill if this process dies."""
+        self._forked_by = os.getpid()
+        super().fork_work_horse(job, queue)
+        self._set_horse(self.horse_pid)
+
+    def _set_horse(self, pid: int) -> None:
+        if self.job_run is not None:
+            self.job_run.horse_pid = pid
+            self.claims.claim_table.put(CounterField.PROCESS_GROUP, pid)
+
+    def main_work_horse(self, job: Job, queue: Queue) -> None:
+        """The entry of the horse."""
+        if self._forked_by:  # not if it is called in a process that somebody else has started
+            horse.die_with_parent(self._forked_by)
+        self.death_penalty_class = horse.timeout_class(self.death_penalty_class)
+        super().main_work_horse(job, queue)
+
+    def perform_job(self, *args: Any, **kwargs: Any) -> bool:
+        """Run a job, in a horse or in a worker without horses."""
+        self.death_penalty_class = horse.with_fork_exit(self.death_penalty_class)
+        return super().perform_job(*args, **kwargs)
+
+    def wait_for_horse(self) -> Any:
+        """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
+        ended = super().wait_for_horse()
+        if ended[0] and ended[1]:
+            horse.kill_subprocesses(ended[0])
+        self._set_horse(0)
+        if (run := self.job_run) is not None:
+            run.exit_status = ended[1]
+            if run.kill_reason == "cancelled":
+                self._stopped_job_id = run.job.id
+        return ended
+
+    def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
+        """Kill the horse for RQ. Its job does not run again."""
+        pid = self.horse_pid
+        if (run := self.job_run) is not None:
+            run.kill("rq", sig)
+        elif pid:
+            horse.kill_horse(pid, sig)
+        if pid:
+            self.log.info("Worker %s: killed horse pid %s", self.name, pid)
+
+    # -- committing ----------------------------------------------------------------------------
+
+    @contextmanager
+    def _writing_records(self, outcome: bytes = b"") -> Iterator[None]:
+        """RQ would fail the job for an error of Redis in here. It runs again instead."""
+        run = self.job_run
+        if run is not None:
+            run.outcome = outcome
+        try:
+            yield
+        except RedisError as error:
+            if run is not None:
+                run.redis_failed = is_outage(error)
+            raise
+
+    def prepare_job_execution(self, *args: Any, **kwargs: Any) -> None:
+        with self._writing_records():
+            super().prepare_job_execution(*args, **kwargs)
+
+    def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
+        """Wait until Redis takes writes. Raises CommitRefused.
+
+        The commit is fenced too, but callbacks come before it, and so do some of RQ's writes.
+        """
+        run, outage = self._run_of(job), OutageLog(_log, where=f" (job {job.id})")
+        if run is not None and run.redis_failed:
+            raise CommitRefused
+        while True:
+            if run is not None:
+                self.claims.confirm(self.connection)
+            try:
+                super().handle_execution_ended(job, queue, heartbeat_ttl)
+            except RedisError as error:
+                if run is None or not is_outage(error):
+                    raise
+                outage.failed(error)
+                time.sleep(RETRY_S)
+            else:
+                return
+
+    def handle_job_success(self, *args: Any, **kwargs: Any) -> None:
+        with self._writing_records(outcomes.FINISHED):
+            super().handle_job_success(*args, **kwargs)
+
+    def handle_job_retry(self, job: Job, queue: Queue, retry: Any, *args: Any, **kw: Any) -> None:
+        is_last = job.number_of_retries and job.number_of_retries >= retry.max
+        error = RuntimeError(f"The job returned Retry(max={retry.max}).")
+        with self._writing_records(outcomes.failed(error) if is_last else outcomes.retried(error)):
+            super().handle_job_retry(job, queue, retry, *args, **kw)
+
+    def handle_exception(self, job: Job, *exc_info: Any) -> None:
+        """Log the error and call RQ's exception handlers, whose own errors are only logged."""
+        if run := self._run_of(job):
+            run.error = exc_info[1]
+        try:
+            super().handle_exception(job, *exc_info)
+        except Exception:  # noqa: BLE001 - or it would look like a crash, and the job run again
+            _log.exception("job %s: an exception handler has failed", job.id)
+
+    def handle_work_horse_killed(self, job: Job, retpid: Any, ret_val: Any, rusage: Any) -> None:
+        if run := self._run_of(job):
+            run.horse_died = True
+        super().handle_work_horse_killed(job, retpid, ret_val, rusage)
+
+    def handle_job_failure(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
+        """Record a failure, unless the job was only interrupted and may run again."""
+        if run := self._run_of(job):
+            if run.horse_died and run.kill_reason == "shutdown":
+                self._return_to_rq(job, queue)
+                return
+            may_rerun = not run.kill_reason and run.claim.crashes + 1 < attempts_of(run.claim)
+            if run.horse_died and (may_rerun or run.kill_reason == "lost"):
+                return
+            kwargs["exc_string"] = self._explain_failure(run, kwargs.get("exc_string", ""))
+        super().handle_job_failure(job, queue, *args, **kwargs)
+
+    def _explain_failure(self, run: JobRun, text: str) -> str:
+        """Set the outcome of a run that has failed; returns the text for RQ's records."""
+        job, error = run.job, run.error or ChildProcessError(text)
+        if run.kill_reason == "timeout":
+            error = JobTimeoutException("The job was blocked at its timeout, and was killed.")
+            text = f"JobTimeoutException: {error}"
+        if advice := outcomes.advice(job, error):
+            text = f"{text}coordq: {advice}\n"
+            _log.error("job %s: %s", job.id, advice)
+        if self._stopped_job_id == job.id:
+            run.outcome = outcomes.cancelled("rq-stopped", "the job was stopped")
+        else:
+            run.outcome = outcomes.retried(error) if job.should_retry else outcomes.failed(error)
+        return text
+
+    def _return_to_rq(self, job: Job, queue: Queue) -> None:
+        """Put a job at the front of its queue again, where RQ's own workers find it too."""
+        with self.connection.pipeline() as transaction:
+            returned = outcomes.cancelled(RETURNED, "its worker shut down")
+            self.claims.add_outcome(transaction, returned)
+            job.execution_registry.delete(job=job, pipeline=transaction)
+            if job.get_status() != JobStatus.CANCELED:
+                job.set_status(JobStatus.QUEUED, pipeline=transaction)
+                queue.push_job_id(job.id, pipeline=transaction, at_front=True)
+            transaction.execute()
+        _log.warning("job %s was interrupted, and is back in queue %s", job.id, queue.name)
+
+    def cleanup_execution(self, job: Job, pipeline: Pipeline, *args: Any, **kwargs: Any) -> None:
+        """RQ calls this in each transaction that ends a run: the place for the fence."""
+        if run := self._run_of(job):
+            self.claims.add_outcome(pipeline, run.outcome)
+        super().cleanup_execution(job, pipeline, *args, **kwargs)
+
+    # -- RQ's records of the worker ------------------------------------------------------------
+
+    def heartbeat(self, timeout: int | None = None, pipeline: Pipeline | None = None) -> None:
+        """In one round trip; and register again if Redis has forgotten this worker."""
+        if pipeline is not None:
+            super().heartbeat(timeout, pipeline)
+            return
+        with suppress(RedisError), self.connection.pipeline() as transaction:
+            super().heartbeat(timeout, transaction)
+            if transaction.execute()[0] and self.birth_date is not None:
+                transaction.hset(self.key, mapping={**self.serialize(), "state": self._state})
+                worker_registration.register(self, transaction)
+                transaction.execute()
+
+    def maintain_heartbeats(self, *args: Any, **kwargs: Any) -> None:
+        """A running job goes on while Redis is away."""
+        with suppress(RedisError):
+            super().maintain_heartbeats(*args, **kwargs)
+
+    def run_maintenance_tasks(self) -> None:
+        """Clean RQ's registries, but for the jobs that will run again. An error is only logged."""
+        try:
+            for queue in self.queues:
+                self.claims.renew_started(queue)
+            super().run_maintenance_tasks()
+        except Exception:  # noqa: BLE001 - one damaged job must not end the worker
+            self.last_cleaned_at = now()  # type: ignore[assignment] # RQ's type is None
+            _log.exception("RQ's registries could not be cleaned")

@@ -1,0 +1,109 @@
+"""Ends work horses that RQ would leave running. A work horse is RQ's process for one job."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import signal
+import struct
+import sys
+from contextlib import suppress
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+from rq.timeouts import UnixSignalDeathPenalty
+
+from coordq.base import clock
+from coordq.work.worker.executor.containment.process_exit import exit_fork
+
+if TYPE_CHECKING:
+    from rq.timeouts import BaseDeathPenalty as _RQDeathPenalty
+else:
+    _RQDeathPenalty = object
+
+SIGNAL_GRACE_S: Final = 2.0
+"""How long after its timeout a job may take to notice RQ's signal."""
+_PR_SET_PDEATHSIG: Final = 1
+_SIGKILL: Final = ctypes.c_ulong(signal.SIGKILL)
+_DEADLINE: Final = struct.Struct("d")
+_prctl: Final = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
+_shared_deadline: Final = mmap.mmap(-1, _DEADLINE.size)
+"""The deadline of the running job or callback; forks share it."""
+
+
+class _ForkExitMixin(_RQDeathPenalty):
+    """Ends a fork that leaves a job or a callback: RQ would go on in it, and record its outcome."""
+
+    def __enter__(self) -> None:
+        self._pid = os.getpid()
+        super().__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> Any:
+        if os.getpid() != self._pid:
+            exit_fork(error)
+        return super().__exit__(kind, error, traceback)
+
+
+class WatchedDeathPenalty(_ForkExitMixin, UnixSignalDeathPenalty):
+    """RQ's timeout, which others can watch: C code may never let its signal handler run."""
+
+    def setup_death_penalty(self) -> None:
+        super().setup_death_penalty()
+        if self._timeout > 0:
+            _DEADLINE.pack_into(
+                _shared_deadline, 0, clock.monotonic() + self._timeout + SIGNAL_GRACE_S
+            )
+
+    def handle_death_penalty(self, signum: int, frame: FrameType | None) -> None:
+        clear_deadline()
+        super().handle_death_penalty(signum, frame)
+
+    def cancel_death_penalty(self) -> None:
+        clear_deadline()
+        super().cancel_death_penalty()
+
+
+def timeout_class(death_penalty: Any) -> Any:
+    """The class for timeouts in a horse: ours in place of RQ's default, else the given one."""
+    return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
+
+
+def with_fork_exit(death_penalty: Any) -> Any:
+    """The timeout class, but forks exit at the end of its block. Jobs and callbacks run in one."""
+    if not isinstance(death_penalty, type) or issubclass(death_penalty, _ForkExitMixin):
+        return death_penalty
+    return type(death_penalty.__name__, (_ForkExitMixin, death_penalty), {})
+
+
+def deadline() -> float:
+    """By when the running job must have noticed its timeout, on the monotonic clock; 0: never."""
+    return float(_DEADLINE.unpack_from(_shared_deadline)[0])
+
+
+def clear_deadline() -> None:
+    """Forget the deadline."""
+    _DEADLINE.pack_into(_shared_deadline, 0, 0.0)
+
+
+def die_with_parent(parent_pid: int) -> None:
+    """Have Linux kill this process when its parent dies, so that no job runs without a lease."""
+    if _prctl is not None:
+        _prctl(_PR_SET_PDEATHSIG, _SIGKILL)
+    if os.getppid() != parent_pid:
+        os._exit(1)
+
+
+def kill_horse(pid: int, number: int = signal.SIGKILL) -> None:
+    """Signal a horse and what it has started. RQ's way hits the worker if the horse is new."""
+    try:
+        os.killpg(pid, number)
+    except (ProcessLookupError, PermissionError):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def kill_subprocesses(pid: int) -> None:
+    """Kill what a dead horse has started, which would go on beside the job's next run."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)

@@ -1,0 +1,230 @@
+"""Claims RQ's jobs for one child process, one at a time, and ends their tasks."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from rq import Queue
+from rq.suspension import WORKERS_SUSPENDED
+
+from coordq.base import clock
+from coordq.base.ids import new_id
+from coordq.base.settings import rq_key_prefix
+from coordq.engine import keys
+from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError
+from coordq.integrations.rq import calls
+from coordq.integrations.rq.calls import TASK_NAME, RQClaimResult, RQQueueKeys
+from coordq.integrations.rq.connection import (
+    BlockingCommands,
+    Pipeline,
+    Redis,
+    RedisError,
+    wait_for_list,
+    wait_for_markers,
+    watch_and_get,
+)
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.settings import CLAIMANTS
+from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
+
+AGENT_NAME: Final = "rq"
+KEY_PREFIX: Final = rq_key_prefix()
+RETRY_S: Final = 0.3
+OUTCOME_TTL_S: Final = 30 * 86_400
+"""For the outcome of a task that was purged before a worker could end it."""
+
+T = TypeVar("T")
+
+_log = logging.getLogger("coordq.worker")
+
+
+class CommitRefused(Exception):
+    """Nothing may be written about this run: its claim is lost, or it has an outcome already."""
+
+
+class JobClaims:
+    """The claim of one child. Its parent finds it in the claim table, and extends its lease.
+
+    name: the child's. attempts: as in `RQSettings`.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        claim_table: SharedClaimTable,
+        *,
+        name: str,
+        lease_ms: int,
+        attempts: int,
+    ) -> None:
+        self.claim_table = claim_table
+        self.held: Claim | None = None
+        self.started = 0
+        """How many claims it has had."""
+        self._engine = engine
+        self._root = keys.root(engine.namespace, 0)
+        self._claimant = f"{name}:{CLAIMANTS[0]}"
+        self._lease_ms = lease_ms
+        self._attempts = attempts
+        self._blocking = BlockingCommands(engine)
+        self._queue_keys: dict[str, RQQueueKeys] = {}
+        self._not_lists: tuple[str, ...] = ()
+        self._times = TimeAccounting()
+        self._counters = AgentCounterTable([(AGENT_NAME, [TASK_NAME])])
+        self._claimed_at = 0.0
+
+    @property
+    def succeeded(self) -> int:
+        """How many of its jobs have finished."""
+        return self._counters[TASK_NAME].succeeded
+
+    def unconfirmed_s(self) -> float:
+        """For how many seconds the parent has had no answer from Redis."""
+        return clock.monotonic() - self.claim_table.confirmed_ns(0) / 1e9
+
+    # -- claiming ------------------------------------------------------------------------------
+
+    def claim(self, queues: Sequence[Queue]) -> RQClaimResult | None:
+        """Claim the next job of the first queue that has one. Raises the errors of the engine.
+
+        None if no heartbeat was answered within half a lease: this worker may be cut off.
+        """
+        if 1000 * self.unconfirmed_s() > self._lease_ms / 2:
+            return None
+        call = calls.claim_job(
+            new_id(),
+            [self._keys_of(queue) for queue in queues],
+            claimant=self._claimant,
+            lease_ms=self._lease_ms,
+            job_prefix=queues[0].job_class.redis_job_namespace_prefix,
+            suspended_key=WORKERS_SUSPENDED,
+        )
+        found = self._engine.run(call)
+        self._log_problems(found)
+        if found.claim is not None:
+            self.claim_table.write(0, found.claim.key.encode())
+            self.held, self._claimed_at = found.claim, clock.monotonic()
+            self.started += 1
+            self._times.set_held(1)
+        return found
+
+    def _keys_of(self, queue: Queue) -> RQQueueKeys:
+        if queue.name not in self._queue_keys:
+            spec = calls.task_spec(task_queue_of(queue), attempts=self._attempts)
+            started = queue.started_job_registry.key
+            self._queue_keys[queue.name] = RQQueueKeys(spec, queue.name, queue.key, started)
+        return self._queue_keys[queue.name]
+
+    def _log_problems(self, found: RQClaimResult) -> None:
+        for job_id in found.dropped:
+            _log.warning("job %s is skipped: it has expired, or was deleted", job_id)
+        for key in set(found.not_lists) - set(self._not_lists):
+            _log.error("the key %s is no queue of RQ, since it is no list: delete it", key)
+            self._not_lists += (key,)
+
+    def wait(self, queues: Sequence[Queue], empty: Collection[str], timeout_s: float) -> bool:
+        """Wait until a job may be there; false after `wake` or the timeout. empty: as claimed."""
+        markers = [keys.marker(self._root, task_queue_of(one), TASK_NAME) for one in queues]
+        commands = [*map(wait_for_list, empty), wait_for_markers(markers)] if empty else []
+        return self._blocking.wait(commands, timeout_s)
+
+    def wake(self) -> None:
+        """End the present or the next `wait`. Any thread may call this."""
+        self._blocking.wake()
+
+    def renew_started(self, queue: Queue) -> None:
+        """Keep RQ from failing the jobs of a queue that wait to run again."""
+        prefix, key = queue.job_class.redis_job_namespace_prefix, queue.started_job_registry.key
+        while self._engine.run(calls.renew_started(prefix, key)):
+            pass
+
+    # -- committing ----------------------------------------------------------------------------
+
+    def confirm(self, connection: Redis) -> None:
+        """Wait until Redis answers. Raises CommitRefused unless the claim is held and open."""
+        while True:
+            with suppress(RedisError):
+                return self._require_held(*connection.mget(self._fence_keys()))
+            time.sleep(RETRY_S)
+
+    def add_outcome(self, transaction: Pipeline, outcome: bytes) -> None:
+        """Add the outcome to RQ's transaction, which then commits only while the claim is held.
+
+        Raises CommitRefused.
+        """
+        task_key, outcome_key = self._fence_keys()
+        self._require_held(*watch_and_get(transaction, task_key, outcome_key))
+        transaction.set(outcome_key, outcome, ex=OUTCOME_TTL_S)
+
+    def _fence_keys(self) -> tuple[str, str]:
+        assert self.held is not None
+        return keys.task(self._root, self.held.id), keys.rq_outcome(self._root, self.held.id)
+
+    def _require_held(self, record: Any, outcome: Any) -> None:
+        assert self.held is not None
+        if outcome is not None or not calls.is_held(self.held, record):
+            raise CommitRefused
+
+    def finish(self, default: bytes = b"") -> bool:
+        """End the task with its committed outcome, else with `default`; false without either."""
+        assert self.held is not None
+        state = self._run_or_log(calls.finish_job(self.held, default))
+        if state == b"open":
+            return False
+        if state == b"stale":
+            _log.warning("task %s: its claim was lost, and another worker goes on", self.held.id)
+        counters = self._counters[TASK_NAME]
+        counters.succeeded += state == calls.SUCCEEDED
+        counters.failed += state == calls.FAILED
+        self._clear()
+        return True
+
+    def release(self, *, crashed: bool) -> None:
+        """Give the task back, so that its job runs again."""
+        assert self.held is not None
+        self._run_or_log(release(0, [self.held.key], reason="crash" if crashed else "shutdown"))
+        self._clear()
+
+    def _run_or_log(self, call: Call[T]) -> T | None:
+        try:
+            return self._engine.run(call)
+        except CoordqError as error:
+            _log.warning("a job's task is taken over when its lease has expired: %s", error)
+            return None
+
+    def _clear(self) -> None:
+        took_s = clock.monotonic() - self._claimed_at
+        self.held = None
+        self.claim_table.clear(0)
+        self._times.set_held(0)
+        self._times.add_run(took_s)
+        self._counters[TASK_NAME].worked_s += took_s
+
+    def write_counters(self) -> None:
+        """Write what was done into the claim table, for the parent's heartbeats."""
+        table, counters = self.claim_table, self._counters[TASK_NAME]
+        running = [] if self.held is None else [self._claimed_at]
+        self._times.write(table, running)
+        self._counters.write(table, [TASK_NAME] * len(running))
+        table.put(CounterField.STARTED, self.started)
+        table.put(CounterField.SUCCEEDED, counters.succeeded)
+        table.put(CounterField.FAILED, counters.failed)
+        table.put(CounterField.RUNNING, len(running))
+
+    def close(self) -> None:
+        """Close the connections that wait."""
+        self._blocking.close()
+
+
+def task_queue_of(queue: Queue) -> str:
+    """The name of the queue in coordq that has the tasks of this one."""
+    return calls.task_queue(queue.name, KEY_PREFIX)

@@ -1,0 +1,127 @@
+"""Enqueues RQ's scheduled jobs when they are due, as `rq worker --with-scheduler` does.
+
+The leader for a queue is whoever holds RQ's own scheduler lock, so RQ's schedulers take part in
+the same election. A transaction commits only while the lock is held and its jobs are unchanged.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from rq import Queue
+from rq.job import Job, JobStatus
+from rq.scheduler import SCHEDULER_KEY_TEMPLATE, RQScheduler
+from rq.scripts import acquire_or_refresh_lock, release_lock
+from rq.utils import current_timestamp
+
+from coordq.errors import CoordqError
+from coordq.integrations.rq.connection import Pipeline, RedisError, WatchError, is_outage
+from coordq.work.process.redis_outages import OutageLog
+
+PAGE: Final = 50
+"""Jobs in one transaction."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class JobScheduler:
+    """The scheduler of one process.
+
+    queues: on a connection of their own, which the forked processes of jobs do not use.
+    name: unique among all schedulers; it is the value of the lock.
+    lease_s: how long a lock lasts unless it is renewed.
+    on_lead: called by each `run_once` with each queue whose lock this scheduler holds.
+    """
+
+    def __init__(
+        self,
+        queues: Sequence[Queue],
+        *,
+        name: str,
+        lease_s: float,
+        on_lead: Callable[[Queue], None],
+    ) -> None:
+        self._queues = queues
+        self._name = name
+        self._lock_s = max(3, math.ceil(lease_s))
+        self._on_lead = on_lead
+        self._outages = {one.name: OutageLog(_log, where=f" (queue {one.name})") for one in queues}
+
+    def run_once(self) -> bool:
+        """Enqueue up to PAGE due jobs of each queue that it leads; true if more may be due."""
+        more = False
+        for queue in self._queues:
+            try:
+                if self._lead(queue):
+                    self._on_lead(queue)
+                    more |= self._enqueue_due(queue) == PAGE
+                self._outages[queue.name].answered()
+            except WatchError:
+                more = True
+            except (CoordqError, RedisError) as error:
+                self._outages[queue.name].failed(error)
+        return more
+
+    def resign(self) -> None:
+        """Release the locks, so that another scheduler goes on at once."""
+        with suppress(RedisError):
+            for queue in self._queues:
+                release_lock(queue.connection, _lock_key(queue), self._name)
+
+    def _lead(self, queue: Queue) -> bool:
+        """Take or renew the lock of a queue; false if another scheduler holds it."""
+        connection = queue.connection
+        lock = acquire_or_refresh_lock(connection, _lock_key(queue), self._name, self._lock_s)
+        if lock == "taken":
+            return False
+        key = SCHEDULER_KEY_TEMPLATE % self._name  # RQ's tools show the pid of a scheduler
+        with connection.pipeline() as transaction:
+            transaction.hset(key, "pid", os.getpid())
+            transaction.expire(key, self._lock_s)
+            transaction.execute()
+        return True
+
+    def _enqueue_due(self, queue: Queue) -> int:
+        """Returns how many jobs were due. Raises WatchError if the lock or a job has changed."""
+        registry, prefix = queue.scheduled_job_registry, queue.job_class.redis_job_namespace_prefix
+        due: Any = queue.connection.zrangebyscore(registry.key, 0, current_timestamp(), 0, PAGE)
+        if not due:
+            return 0
+        with queue.connection.pipeline() as transaction:
+            transaction.watch(_lock_key(queue), *(prefix.encode() + one for one in due))
+            if transaction.get(_lock_key(queue)) != self._name.encode():
+                return 0
+            scores = transaction.zmscore(registry.key, due)
+            transaction.multi()
+            for job_id, score in zip(due, scores, strict=True):
+                if score is not None and score <= current_timestamp():
+                    transaction.zrem(registry.key, job_id)
+                    _enqueue(queue, job_id, transaction)
+            transaction.execute()
+        return len(due)
+
+
+def _lock_key(queue: Queue) -> str:
+    return str(RQScheduler.get_locking_key(queue.name))
+
+
+def _enqueue(queue: Queue, job_id: bytes, transaction: Pipeline) -> None:
+    """Enqueue a job in the way of RQ's scheduler, which uses these private methods too."""
+    try:
+        job: Job = queue.job_class.fetch(job_id.decode(), queue.connection, queue.serializer)
+        at_front = job.should_enqueue_at_front()
+        if job.get_status(refresh=False) == JobStatus.CANCELED:
+            return
+        if getattr(job, "has_rate_limit", False):  # since rq 3
+            queue._enqueue_rate_limited_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001
+        else:
+            queue._enqueue_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001
+    except Exception as error:
+        if is_outage(error):
+            raise
+        transaction.rpush(queue.key, job_id)  # the worker that takes it says what is wrong

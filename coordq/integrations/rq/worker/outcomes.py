@@ -1,0 +1,65 @@
+"""The outcome of a job's task, and advice for failures that RQ does not explain.
+
+An outcome is what lua/rq/finish.lua takes: a letter for the task's final state, followed by JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import traceback
+from typing import Final
+
+from rq.exceptions import DeserializationError
+from rq.job import Job
+from rq.serializers import DefaultSerializer
+from rq.utils import import_attribute
+
+from coordq.integrations.rq.calls import CANCELLED, FAILED, RETRIED, SUCCEEDED
+from coordq.work.tasks.stored_error import error_body
+
+FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
+"""The job has finished. Its return value is only in RQ, since it need not be JSON."""
+
+
+def failed(error: BaseException) -> bytes:
+    """The job has failed, and RQ does not retry it."""
+    return FAILED + error_body(error, "rq-failed")
+
+
+def retried(error: BaseException) -> bytes:
+    """RQ retries the job. This task is cancelled, and the next run gets a new one."""
+    return CANCELLED + error_body(error, RETRIED)
+
+
+def cancelled(reason: str, message: str) -> bytes:
+    """The task ends without a failure of its job."""
+    body = {"type": reason, "message": message, "reason": reason}
+    return CANCELLED + json.dumps(body, separators=(",", ":")).encode()
+
+
+def advice(job: Job, error: BaseException) -> str:
+    """What to do about a job that could not be started; "" if the job itself has failed."""
+    if isinstance(error, DeserializationError):
+        return _advice_on_data(job, error.__cause__)
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_code is import_attribute.__code__:
+            return (
+                f"{frame.f_locals['name']!r} cannot be imported. Start the worker in the "
+                "application's folder or set PYTHONPATH, and check the module's own imports."
+            )
+    return ""
+
+
+def _advice_on_data(job: Job, cause: BaseException | None) -> str:
+    reads_pickle = job.serializer is DefaultSerializer
+    if job.data.startswith(b"\x80") and not reads_pickle:
+        return (
+            "The job is pickled, and this worker refuses pickle (--rq-serializer). "
+            "Give its producer's Queue the same serializer."
+        )
+    if job.data.startswith(b"[") and reads_pickle:
+        return "The job is JSON, and this worker reads pickle. Start it with --rq-serializer json."
+    return (
+        f"The job's function and arguments cannot be read ({type(cause).__name__}: {cause!s:.200})"
+        ". The worker needs the producer's serializer (--rq-serializer), and its classes."
+    )

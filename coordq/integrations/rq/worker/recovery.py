@@ -1,0 +1,194 @@
+"""Loads the job of a claimed task, and corrects RQ's records after an interrupted run."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+from rq import Queue
+from rq.defaults import DEFAULT_FAILURE_TTL
+from rq.exceptions import AbandonedJobError
+from rq.job import Job, JobStatus
+from rq.results import Result
+from rq.utils import current_timestamp, str_to_date
+
+from coordq.base.wording import pluralize
+from coordq.integrations.rq.calls import TASK_FIELD, RQJobArgs, attempts_of, started_entry
+from coordq.integrations.rq.connection import RedisError, is_outage
+from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
+
+STARTED_S: Final = 90
+"""How long an entry of the started registry lasts, as in lua/rq/claim.lua."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class JobNotWanted(Exception):
+    """The job must not run, since RQ has done something else with it. The message says what."""
+
+
+class UnreadableJob(Exception):
+    """RQ cannot read the record of the job."""
+
+
+def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
+    """The job of a claim.
+
+    If the job is unreadable or has no attempts left, its `perform` raises an error that says so.
+    Raises JobNotWanted; UnreadableJob if RQ cannot even record a failure; RedisError.
+    """
+    try:
+        return _load_job(queue, claim, args)
+    except JobNotWanted:
+        _release_rate_limit_slot(queue, args.job)
+        raise
+
+
+def _load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
+    try:
+        job = queue.job_class.fetch(args.job, queue.connection, queue.serializer)
+        if job.id != args.job:
+            raise ValueError("its id has a colon")  # noqa: TRY301 - one of many ways to be unreadable
+    except Exception as error:
+        if is_outage(error):
+            raise
+        return _replace_unreadable(queue, claim, args, error)
+    job.origin = queue.name
+    if claim.version > FIRST_CLAIM_VERSION:
+        try:
+            _check_still_wanted(job, queue, args)
+        except JobNotWanted:
+            _remove_earlier_executions(job)
+            raise
+        _record_earlier_run(job, queue, claim)
+    return job
+
+
+def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exception) -> Job:
+    """Rename the job's damaged hash, and store a job in its place that RQ's tools can list."""
+    key = queue.job_class.redis_job_namespace_prefix + args.job
+    if not queue.connection.exists(key):
+        raise JobNotWanted("it was deleted")
+    has_data = isinstance(error, RedisError) or queue.connection.hexists(key, "data")
+    problem = _describe(error) if has_data else "it has no data"
+    try:
+        job = queue.create_job("coordq.unreadable_job", job_id=args.job, timeout=60)
+    except (TypeError, ValueError):
+        raise UnreadableJob(f"RQ cannot read job {args.job!r} ({problem}).") from None
+    job.description = args.description or "unreadable job"
+    kept = f"{key}:unreadable"
+    with queue.connection.pipeline() as transaction:
+        transaction.rename(key, kept)
+        transaction.expire(kept, DEFAULT_FAILURE_TTL)
+        job.save(pipeline=transaction)
+        transaction.hset(key, TASK_FIELD, claim.id)
+        transaction.execute()
+    message = f"RQ cannot read job {job.id} ({problem}). Its record is now at the key {kept}."
+    job.perform = _raising(UnreadableJob(message))  # type: ignore[method-assign]
+    return job
+
+
+def _describe(error: Exception) -> str:
+    """The error, and the line of RQ that reads the damaged field: most errors do not name it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    lines = "".join(f", in `{frame.line}`" for frame in frames if frame.name == "restore")
+    return f"{type(error).__name__}: {error!s:.200}{lines}"
+
+
+def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
+    """Raise JobNotWanted if RQ or its user has dealt with the job since it was taken."""
+    status = job.get_status(refresh=False)
+    when_taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
+    # "finished" alone may be from the interrupted run: a callback that saves its job stores it.
+    another_run_finished = status == JobStatus.FINISHED and job.enqueued_at != when_taken
+    if status == JobStatus.CANCELED or another_run_finished:
+        raise JobNotWanted(f"RQ has it as {status.value}")
+    is_newer = when_taken and job.enqueued_at and job.enqueued_at > when_taken
+    if is_newer or status.value == "rate_limited" or job.id in queue.scheduled_job_registry:
+        raise JobNotWanted("RQ has enqueued it again")
+
+
+def _remove_earlier_executions(job: Job) -> None:
+    """Remove RQ's records of earlier runs: when one expires, RQ fails the job as abandoned."""
+    since = job.enqueued_at if job.get_status(refresh=False) == JobStatus.STARTED else None
+    # RQ raises ValueError for an execution that ends while it is read.
+    with suppress(ValueError), job.connection.pipeline() as transaction:
+        for execution in job.get_executions():
+            if since is None or execution.created_at < since:
+                execution.delete(job, transaction)
+        transaction.execute()
+
+
+def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
+    """Remove what an interrupted run has left, and note it among the job's results."""
+    worker, is_exhausted = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
+    is_failed = job.get_status(refresh=False) == JobStatus.FAILED
+    if is_exhausted and is_failed and job.id in queue.failed_job_registry:
+        raise JobNotWanted("RQ has failed it as abandoned")
+    started = queue.started_job_registry.key
+    entries = [entry for entry, _ in queue.connection.zscan_iter(started, f"{job.id}:*", 1000)]
+    own_entry = started_entry(job.id, claim).encode()
+    was_started = claim.crashes > 0 or any(entry != own_entry for entry in entries)
+    with queue.connection.pipeline() as transaction:
+        job.execution_registry.delete(job=job, pipeline=transaction)
+        for entry in entries:
+            transaction.zrem(started, entry)
+        transaction.zadd(started, {own_entry: current_timestamp() + STARTED_S})
+        queue.failed_job_registry.remove(job, pipeline=transaction)
+        job.set_status(JobStatus.STARTED, pipeline=transaction)
+        if was_started and not is_exhausted:
+            note = f"The run on worker {worker} was interrupted, and coordq starts the job again."
+            ttl = job.failure_ttl or DEFAULT_FAILURE_TTL
+            Result.create(job, Result.Type.RETRIED, ttl, None, note, worker, transaction)
+        transaction.execute()
+    if is_exhausted:
+        times = pluralize(claim.crashes, "time")
+        message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
+        job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
+    elif was_started:
+        _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
+
+
+def redo_steps_after_commit(queue: Queue, job_id: str) -> None:
+    """Enqueue the jobs that wait for an ended job, and release its slot in a rate limit.
+
+    RQ does both after it has stored the job's outcome, and the process may have died in between.
+    """
+    try:
+        job = queue.fetch_job(job_id)
+        if job and job.get_status(refresh=False) in {JobStatus.FAILED, JobStatus.STOPPED}:
+            queue.enqueue_dependents(job)
+        if hasattr(queue, "ready_job_registry"):  # since rq 3
+            queue.ready_job_registry.cleanup()
+    except Exception as error:  # noqa: BLE001 - one damaged job must not end the worker
+        _log.warning("job %s: its dependents could not be enqueued: %r", job_id, error)
+    _release_rate_limit_slot(queue, job_id)
+
+
+def _release_rate_limit_slot(queue: Queue, job_id: str) -> None:
+    """Free the slot in a rate limit that a killed run has kept, unless the job still needs it."""
+    try:
+        from rq.rate_limit import RateLimitRegistry
+    except ImportError:  # rq 2 has no rate limits
+        return
+    try:
+        job = queue.fetch_job(job_id)
+        if job is None:  # nothing says which limit it had
+            for limit in RateLimitRegistry.all(queue.connection):
+                limit.cleanup()
+        elif job.has_rate_limit:
+            RateLimitRegistry.from_job(job).cleanup()
+    except Exception as error:  # noqa: BLE001 - RQ's maintenance tries again
+        _log.warning("job %s: its slot in a rate limit could not be freed: %r", job_id, error)
+
+
+def _raising(error: Exception) -> Callable[[], Any]:
+    """Stands in for `Job.perform`, so that RQ's own code runs callbacks, retries and webhooks."""
+
+    def perform() -> NoReturn:
+        raise error
+
+    return perform

@@ -1,0 +1,107 @@
+"""Reports failed tasks and message handlers to Sentry. Needs `pip install 'coordq[sentry]'`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
+from coordq.work.process.logs import FAILURE_LOGGER
+from coordq.work.tasks.control_exceptions import Retry
+
+try:
+    import sentry_sdk
+    from sentry_sdk.integrations import logging as sentry_logging
+    from sentry_sdk.scope import use_isolation_scope
+except ImportError as missing:
+    raise ImportError(
+        "SentryMiddleware needs sentry-sdk 2 or 3: pip install 'coordq[sentry]'"
+    ) from missing
+
+if TYPE_CHECKING:
+    from sentry_sdk.types import Event, Hint
+
+_failed_run: Final[ContextVar[tuple[Context, sentry_sdk.Scope] | None]] = ContextVar(
+    "coordq_sentry", default=None
+)
+"""A run that raised, and its scope: whether it is tried again is only known after `wrap_run`."""
+
+
+class SentryMiddleware(Middleware):
+    """Gives each run its own Sentry scope, and sends an event when a task fails for good.
+
+    The application calls `sentry_sdk.init` when its tasks are imported; without that call nothing
+    is sent. Put this middleware first, so that the others run inside its scope.
+
+    report_retries: also send a warning for each failed attempt that is tried again, unless the
+        handler raised `Retry`. Default: no.
+    """
+
+    def __init__(self, *, report_retries: bool = False) -> None:
+        self._report_retries = report_retries
+
+    def before_worker_boot(self) -> None:
+        """Keep Sentry's logging integration from reporting each failure a second time."""
+        in_version_2 = sentry_logging.ignore_logger
+        getattr(sentry_logging, "ignore_logger_for_events", in_version_2)(FAILURE_LOGGER)
+
+    async def wrap_run(self, ctx: Context, call_next: CallNext) -> object:
+        with sentry_sdk.isolation_scope() as scope:
+            _start_scope(scope, ctx)
+            try:
+                return await call_next()
+            except BaseException:
+                _failed_run.set((ctx, scope))
+                raise
+
+    def on_retry(self, ctx: Context, *, error: AttemptError, delay: float) -> None:
+        if self._report_retries and not isinstance(error.exc_info[1], Retry):
+            _capture(ctx, error, final=False)
+
+    def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> None:
+        _capture(ctx, error, final=True)
+
+    async def before_worker_shutdown(self) -> None:
+        """Send the queued events, for at most Sentry's `shutdown_timeout`."""
+        await asyncio.to_thread(sentry_sdk.flush)
+
+
+def _start_scope(scope: sentry_sdk.Scope, ctx: Context) -> None:
+    scope.clear_breadcrumbs()
+    scope.set_new_propagation_context()
+    scope.set_tags(
+        {
+            "coordq.task_id": ctx.task_id,
+            "coordq.task_name": ctx.name,
+            "coordq.queue": ctx.queue,
+            "coordq.agent": ctx.agent,
+            "coordq.attempt": str(ctx.attempt),
+        }
+    )
+
+
+def _capture(ctx: Context, error: AttemptError, *, final: bool) -> None:
+    failed = _failed_run.get()
+    _failed_run.set(None)
+    if failed is not None and failed[0] is ctx:
+        scope = failed[1].fork()
+    else:
+        scope = sentry_sdk.get_isolation_scope().fork()
+        _start_scope(scope, ctx)
+
+    def describe(event: Event, _: Hint) -> Event:
+        event["transaction"] = ctx.name
+        event["level"] = "error" if final else "warning"
+        if error.exc_info[2] is None:  # else Sentry groups the timeouts of all tasks as one issue
+            event.setdefault("fingerprint", ["coordq", ctx.name, error["type"]])
+        for value in event.get("exception", {}).get("values", [])[-1:]:
+            mechanism = value.get("mechanism") or {}
+            value["mechanism"] = {**mechanism, "type": "coordq", "handled": not final}
+        return event
+
+    scope.set_tag("coordq.reason", error["reason"].partition(":")[0])
+    scope.add_event_processor(describe)
+    with use_isolation_scope(scope):
+        sentry_sdk.capture_exception(error.exc_info)

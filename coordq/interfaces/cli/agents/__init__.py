@@ -1,1 +1,0 @@
-"""Commands for agents: registry, messages, sessions, routing, topology, circuit breakers."""

@@ -1,0 +1,75 @@
+"""The option --consensus, for the commands that use a consensus store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from coordq.base import settings
+from coordq.interfaces.cli.click_base import option
+from coordq.interfaces.cli.global_options import Function, GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+
+if TYPE_CHECKING:
+    from coordq.coordination.consensus._sync.api import ConsensusGroup
+
+
+def consensus_option(command: Function) -> Function:
+    """Adds --consensus to a command. The value is `cli.consensus`, and `cli.client` uses it."""
+    return option(
+        "--consensus URL",
+        "Address of the consensus store, as in etcd://a,b,c; also COORDQ_CONSENSUS.",
+        callback=_store,
+        expose_value=False,
+        allow_from_autoenv=False,
+    )(command)
+
+
+def _store(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        ctx.ensure_object(GlobalOptions).consensus = value
+
+
+def consensus_url(cli: GlobalOptions) -> str | None:
+    """Returns --consensus, or else COORDQ_CONSENSUS; None without both."""
+    return settings.get("CONSENSUS") if cli.consensus is None else cli.consensus
+
+
+def timeout_option(seconds: int) -> Callable[[Function], Function]:
+    """The option --timeout with this default."""
+    text = "How long to wait for the store."
+    return option("--timeout", text, type=DURATION, default=f"{seconds}s")
+
+
+def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None) -> ConsensusGroup:
+    """Returns `client.consensus`, or a group in it. It closes with the command."""
+    from coordq.coordination.consensus._sync.api import ConsensusAPI
+    from coordq.coordination.consensus.arguments import request_seconds
+    from coordq.coordination.consensus.store_url import configured_url
+    from coordq.engine.redis_url import parse
+    from coordq.work.process.logs import set_last_resort
+
+    set_last_resort()
+    redis = parse(cli.url, namespace=cli.namespace)
+    top = ConsensusAPI(configured_url(cli.consensus), redis, request_seconds(timeout))
+    found: ConsensusGroup = click.get_current_context().with_resource(top)
+    for name in () if group is None else group.split("/"):
+        found = found.group(name)
+    return found
+
+
+def export_consensus_url(cli: GlobalOptions, in_file: str | None = None) -> str | None:
+    """Checks the address of the store, and hands it to child processes, outside their arguments.
+
+    in_file: that of a fleet file, which only --consensus overrides. Raises InvalidInput
+    (invalid-url).
+    """
+    url = in_file if cli.consensus is None and in_file is not None else consensus_url(cli)
+    if url is not None:
+        from coordq.coordination.consensus.open_store import open_store
+
+        open_store(url)  # does not connect, but needs the extra `etcd`
+        settings.export("CONSENSUS", url)
+    return url

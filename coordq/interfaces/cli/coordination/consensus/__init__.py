@@ -1,0 +1,1 @@
+"""`coordq consensus`."""

@@ -1,0 +1,48 @@
+"""`coordq consensus`: the list of its commands."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.interfaces.cli.click_base import CommandSpec, LazyGroup, Sections
+from coordq.interfaces.cli.consensus_option import consensus_option
+
+_MEMBERS: Final = "coordination.consensus_members"
+_DATA: Final = "coordination.consensus_data"
+SECTIONS: Final[Sections] = {
+    "The store and its voters": {
+        "dev": CommandSpec(
+            "coordination.consensus.dev",
+            "Run three etcd members on this machine for development, and print their address.",
+        ),
+        "status": CommandSpec(
+            _MEMBERS, "Show whether the store can decide, and what to do about failed voters."
+        ),
+        "add": CommandSpec(_MEMBERS, "Add a voter, which catches up before it votes."),
+        "replace": CommandSpec(_MEMBERS, "Replace a voter by one that catches up before it votes."),
+        "remove": CommandSpec(_MEMBERS, "Remove voters, by a decision of the present majority."),
+    },
+    "Keys, logs and leaders": {
+        "get": CommandSpec(_DATA, "Print the value of a key; with --json also its version."),
+        "set": CommandSpec(_DATA, "Set the value of a key."),
+        "delete": CommandSpec(_DATA, "Delete a key."),
+        "list": CommandSpec(_DATA, "List the keys that begin with a prefix, or all."),
+        "log": CommandSpec(_DATA, "Print index and value of each entry of a log, in order."),
+        "leader": CommandSpec(_DATA, "Show the last winner of an election, and its epoch."),
+    },
+    "Planning": {
+        "advise": CommandSpec(
+            "coordination.advise", "Recommend a consensus strategy for a number of agents."
+        ),
+    },
+}
+
+consensus_command = LazyGroup(
+    "consensus",
+    sections=SECTIONS,
+    no_args_is_help=True,
+    help="Show and change the consensus store: its keys, logs, leaders and voters.",
+    epilog="The store is the etcd of --consensus, or else the namespace's Redis. Exit codes: 3 no "
+    "such key or leader, 4 no majority or an unknown outcome, 5 a conflict or another refusal.",
+)
+consensus_option(consensus_command)

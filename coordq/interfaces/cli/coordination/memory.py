@@ -1,0 +1,151 @@
+"""`coordq memory`: what agents decided, tried and learned."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base import file_reader
+from coordq.base.json_fields import plain, read_json
+from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id
+from coordq.errors import InvalidInput, NotFound
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.views import memory as views
+from coordq.interfaces.cli.views.table import print_json, print_text
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory._sync.api import MemoryAPI
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq memory add "Run the migration before the deploy" --type procedural --tag deploy
+  coordq memory search how to deploy
+"""
+memory_command = CLIGroup(
+    "memory", help="Add, search and forget what agents remember.", epilog=_EXAMPLES
+)
+_namespace_option = option(
+    "--memory-namespace NAME", "A separate part of the memory.", default="default"
+)
+
+
+@memory_command.command("add")
+@click.argument("content")
+@option("--type", "Default: episodic.", choices=TYPES)
+@option("--data JSON", "An object that is kept with the entry, or @FILE to read it.")
+@option("--ttl", "Time until it is gone. Default: 1h for working, else never.", type=DURATION)
+@option("--importance", "From 0 to 1. Default: 0.5.", type=float)
+@option("--tag -t TAG", multiple=True)
+@option("--scope SCOPE", "global, team:NAME or agent:NAME. Default: global.")
+@option("--me NAME", "The author.")
+@_namespace_option
+def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
+    """Remember a text, and print its id. A known text is not stored twice.
+
+    If CONTENT is -, it is read from stdin.
+    """
+    memory, arguments = _prepare(cli, options)
+    if "data" in arguments:
+        arguments["data"] = _read_data(arguments["data"])
+    if content == "-":
+        content = _read_file("-", "content").rstrip("\r\n")
+    added = memory.add(content, **arguments)
+    cli.print(added, added.id)  # only the id goes to stdout, so that a script can keep it
+    if not added.created and not cli.json:
+        newer = added.entry.superseded_by
+        hidden = f" Searches do not find it: {newer} supersedes it." if newer else ""
+        print_text(f"The entry was known already.{hidden}", err=True)
+
+
+@memory_command.command("search")
+@option("--type", "Only entries of this type.", choices=TYPES, multiple=True)
+@option("--min-importance", "From 0 to 1.", type=float)
+@option("--tier", "Only entries of this tier.", choices=TIERS, multiple=True)
+@option("--count-use/--no-count-use", "Whether the results stay warm for longer.", default=True)
+@click.argument("words", nargs=-1)
+@option("--tag -t TAG", "Only entries with this tag.", multiple=True)
+@option("--scope SCOPE", "global (default), team:NAME, agent:NAME or '*'.", multiple=True)
+@option("--me NAME", "Without --scope: also search this agent's scope.")
+@option("--team NAME", "Without --scope: also search this team's scope.")
+@option("--limit", "How many to list at most.", type=int, default=10)
+@option(
+    "--embedder",
+    "How to compare meaning. Default: semantic, if it is installed.",
+    choices=("semantic", "lexical", "none"),
+)
+@_namespace_option
+def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any) -> None:
+    """List the entries that fit WORDS, best first; without WORDS the newest."""
+    memory, arguments = _prepare(cli, options)
+    entries = memory.search(" ".join(words), **arguments)
+    empty = "No entry was found. --scope '*' also searches those of all teams and agents."
+    cli.print_table(entries, views.COLUMNS, views.entry_rows, empty=empty)
+
+
+@memory_command.command("show")
+@click.argument("entry_id", metavar="ID")
+def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
+    """Show an entry, and why it is in its tier."""
+    entry = cli.client.memory.get(entry_id)
+    explanation = cli.client.memory.explain(entry_id)
+    if cli.json:
+        print_json(entry.to_json() | {"explanation": plain(explanation)})
+    else:
+        views.print_entry(entry, explanation.reason)
+
+
+@memory_command.command("forget")
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
+    """Remove entries from all tiers. Exits with 3 if one of them does not exist.
+
+    An ID may also be that of a task, as `client.memory.past_work` returns it.
+    """
+    checked = list(dict.fromkeys(map(check_forgettable_id, ids)))
+    forgotten = [one for one in checked if cli.client.memory.forget(one)]
+    cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))
+    if missing := [one for one in checked if one not in forgotten]:
+        raise NotFound(
+            f"The memory has no entry {', '.join(missing)}. `coordq memory search` lists ids.",
+            code="memory-entry-not-found",
+            id=missing[0],
+        )
+
+
+@memory_command.command("stats")
+@_namespace_option
+def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
+    """Count the entries by tier, type, scope and namespace, and say where cold ones are kept."""
+    memory = cli.client.memory.using(memory_namespace)
+    counts = {"scopes": memory.scopes(), "namespaces": memory.namespaces()}
+    cli.print_fields(memory.stats().to_json() | counts, views.stats_fields)
+
+
+def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
+    """The view of the memory that the options select, and the other given ones as arguments."""
+    renamed = {"tag": "tags", "tier": "tiers", "memory_namespace": "namespace"}
+    given = {renamed.get(key, key): one for key, one in options.items() if one not in (None, ())}
+    view = {name: given.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
+    return cli.client.memory.using(**view), given
+
+
+def _read_data(argument: str) -> Any:
+    text = _read_file(argument[1:], "data") if argument.startswith("@") else argument
+    try:
+        return read_json(text)
+    except ValueError as error:
+        raise InvalidInput(
+            f"--data is not JSON: {error}.", code="invalid-memory-entry", field="data"
+        ) from error
+
+
+def _read_file(file: str, field: str) -> str:
+    try:
+        return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
+    except ValueError as error:
+        raise InvalidInput(f"{file}: {error}.", code="invalid-memory-entry", field=field) from error

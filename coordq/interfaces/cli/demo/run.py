@@ -1,0 +1,150 @@
+"""Runs the audit demo: a worker, a flow, a killed process, and a report."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import coordq
+from coordq.base import clock
+from coordq.errors import FlowFailed
+from coordq.interfaces.cli.demo.fleet import CONCURRENCY, POLL_S, START_S, DemoWorker
+from coordq.interfaces.cli.demo.flow import audit_flow
+from coordq.interfaces.cli.demo.screen import Screen, show_report
+from coordq.interfaces.cli.demo.sources import find_sources
+from coordq.interfaces.cli.demo.task_history import TaskHistory
+from coordq.interfaces.cli.views.table import print_json
+from coordq.work.flows._sync.api import FlowHandle
+
+STALL_S: Final = 30.0
+"""When no task has ended for this time, the remaining ones are lost."""
+
+
+def run_demo(
+    path: Path | None = None,
+    *,
+    processes: int = 4,
+    kill: bool = True,
+    limit: int | None = None,
+    json: bool = False,
+    url: str | None = None,
+) -> int:
+    """Run the demo and print its report. Returns the exit code: 0 if no task was lost.
+
+    path: a Python file or a folder, by default Python's standard library. limit: the maximum number
+    of files. kill: whether a child process is killed halfway. url: the Redis to use, by default an
+    embedded one in a temporary folder. json: print only the report, as JSON. On Ctrl-C it ends all
+    its processes and returns 130.
+    """
+    files = find_sources(path, limit)
+    screen = Screen(quiet=json)
+    try:
+        with ExitStack() as stack:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                before = signal.signal(number, signal.default_int_handler)
+                stack.callback(signal.signal, number, before or signal.SIG_DFL)
+            demo = _DemoRun(stack, screen, files, url, processes)
+            for number in (signal.SIGINT, signal.SIGTERM):  # the cleanup is not interrupted
+                stack.callback(signal.signal, number, signal.SIG_IGN)
+            report = demo.run(kill=kill)
+            screen.close()
+            (print_json if json else show_report)(report)
+    except KeyboardInterrupt:
+        screen.close()
+        screen.say("interrupted; all processes of the demo have ended")
+        return 130
+    return 0 if report["ok"] else 1
+
+
+class _DemoRun:
+    """The processes and connections of one run; `stack` closes them."""
+
+    def __init__(
+        self, stack: ExitStack, screen: Screen, files: list[Path], url: str | None, processes: int
+    ) -> None:
+        self.screen, self.files = screen, files
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coordq-demo-")))
+        stack.callback(_wait_gone, folder / "redis" / "start.lock")
+        url, namespace = url or f"embedded://{folder / 'redis'}", f"demo-{os.getpid()}"
+        screen.say(f"starting a worker with {processes} child processes")
+        self.client = stack.enter_context(coordq.connect(url, namespace=namespace))
+        self.worker = DemoWorker(url, namespace, folder, processes)
+        stack.callback(self.worker.end)
+        self.history, self.cursor, self.killed_ms = TaskHistory(frozenset()), "0", 0
+
+    def run(self, *, kill: bool) -> dict[str, Any]:
+        """Run the flow, kill a process halfway, and return the report."""
+        self.worker.wait_ready(self.client)
+        start = clock.monotonic()
+        plan = audit_flow(self.files).plan()
+        self.history = TaskHistory(frozenset(node.id for node in plan.steps))
+        audits = [node.id for node in plan.steps if node.template.spec.name == "audit_file"]
+        flow = self.client.flows.run(plan)
+        self._watch(frozenset(audits) if kill else frozenset())
+        complete = len(self.history.ends) == len(self.history.ids)
+        totals = self._totals(flow) if complete else None
+        self._read_events("0")  # again from the start, because events of some shards may be missing
+        delivery = self.history.report(self.killed_ms)
+        return {
+            "ok": delivery["lost"] == 0 and delivery["executed_twice"] == 0,
+            "flow": {"id": flow.id, "state": flow.summary().state},
+            "delivery": delivery,
+            "totals": totals,
+            "dead_letters": self._dead_letters(),
+            "graph": self.client.flows.graph(flow.id),
+            "seconds": round(clock.monotonic() - start, 2),
+            "folder": os.path.commonpath([file.parent for file in self.files]),
+            "conditions": f"Python {sys.version.split()[0]}, {self.worker.processes} processes on"
+            f" {os.cpu_count()} processors, {CONCURRENCY} files each",
+        }
+
+    def _watch(self, audits: frozenset[str]) -> None:
+        """Follow the events until all tasks have ended, or none has ended for STALL_S.
+
+        audits: when half of these tasks have ended, a child process is killed.
+        """
+        ended, since = 0, clock.monotonic()
+        total = len(self.history.ids)
+        while ended < total and clock.monotonic() - since < STALL_S:
+            time.sleep(POLL_S)
+            self._read_events()
+            if len(self.history.ends) != ended:
+                ended, since = len(self.history.ends), clock.monotonic()
+                self.screen.update(ended, total)
+            done = sum(one in audits for one in self.history.ends)
+            if audits and not self.killed_ms and done >= len(audits) // 2:
+                self.killed_ms = clock.now_ms()
+                pid = self.worker.kill_one(self.client)
+                self.screen.say(f"killed the child process {pid} of the worker")
+
+    def _totals(self, flow: FlowHandle) -> dict[str, Any] | None:
+        """The result of the last task of the flow; None if it failed."""
+        try:
+            return dict(flow.result(timeout=START_S)["report"])
+        except FlowFailed as error:
+            self.screen.say(str(error))
+            return None
+
+    def _read_events(self, after: str | None = None) -> None:
+        """Read the new events, or all events after `after`."""
+        for event in self.client.events(after=after or self.cursor):
+            self.history.add(event)
+            self.cursor = event.at
+
+    def _dead_letters(self) -> list[str]:
+        """The error messages of the dead letters; each starts with the path of the file."""
+        errors = [self.client.tasks.get(one).error or {} for one in self.history.ended("failed")]
+        return sorted(str(error.get("message", "no message")) for error in errors)
+
+
+def _wait_gone(lock: Path) -> None:
+    """Wait for the embedded Redis to end, one second after its last connection."""
+    deadline = clock.monotonic() + START_S
+    while lock.exists() and clock.monotonic() < deadline:
+        time.sleep(POLL_S)

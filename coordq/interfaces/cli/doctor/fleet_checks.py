@@ -1,0 +1,132 @@
+"""Checks of the fleet: workers, supervisors and read-only mode."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.wording import join_names, pluralize
+from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
+from coordq.interfaces.cli.views.text_format import one_line
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
+
+SKEW_MS: Final = 1000.0
+
+
+def check_workers(client: Client) -> Iterator[DoctorFinding]:
+    """Running workers, and workers that ended without notice."""
+    from coordq.engine import keys
+
+    key = keys.workers(keys.root(client.namespace, 0))
+    known = {name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)}
+    workers = client.workers.list()
+    alive = {worker.name for worker in workers}
+    gone = sorted(known - alive)
+    message = f"{pluralize(len(alive), 'worker')} running"
+    if gone:
+        message += f"; {len(gone)} ended without notice: {join_names(gone)}"
+    grade: Grade = "ok" if alive else "info"
+    if stalled := [worker.name for worker in workers if worker.info.get("state") == "stalled"]:
+        message += f"; stalled: {join_names(stalled)}. Run: coordq fleet workers dump-stacks NAME"
+        grade = "warn"
+    yield finding("workers", grade, message, alive=len(alive), gone=gone)
+
+
+def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
+    """The leader and the supervisors on standby, their settings and their clocks."""
+    from coordq.fleet.supervisor.calls import get_leader
+    from coordq.fleet.supervisor.election_mode import get_binding
+
+    status = client.engine.run(get_leader())
+    leader = status.leader
+    store = client.engine.run(get_binding()).url
+    yield from _check_election(store, status.supervisors)
+    if leader is None and store and status.supervisors:
+        message = "none of them is elected, so schedules do not run. See: coordq consensus status"
+        standby = [one.name for one in status.supervisors]
+        yield finding("supervisors", "warn", message, leader=None, standby=standby)
+        return
+    if leader is None:
+        message = (
+            "none is running: tasks run, and workers take back expired claims; but schedules do "
+            "not run, except under `coordq fleet up`, and partitions are not detected. "
+            "Run: coordq supervisor"
+        )
+        yield finding("supervisors", "info", message, leader=None, standby=[])
+        return
+    others = [one for one in status.supervisors if one.name != leader.name]
+    standby = [one.name for one in others]
+    message = f"{leader.name} leads with epoch {leader.epoch}; {len(standby)} on standby"
+    if not standby:
+        message += ": none can take over. Run a second one on another machine"
+    yield finding("supervisors", "ok", message, leader=leader.name, standby=standby)
+    yield from _check_settings(leader, others)
+    yield from _check_clocks(status.supervisors)
+
+
+def _check_election(store: str, supervisors: tuple[SupervisorInfo, ...]) -> Iterator[DoctorFinding]:
+    """How leaders are elected, and supervisors that cannot take part."""
+    problems = {one.name: one.info["problem"] for one in supervisors if one.info.get("problem")}
+    if not store and not problems:
+        return
+    message = f"through the consensus store {store}" if store else "in lease mode"
+    if problems:
+        each = ", ".join(f"{name} ({code})" for name, code in problems.items())
+        message += f"; these cannot lead: {each}. Check their --consensus, and see their logs"
+    grade: Grade = "warn" if problems else "ok"
+    yield finding("election", grade, one_line(message), consensus=store or None, problems=problems)
+
+
+def _check_settings(leader: Leader, others: list[SupervisorInfo]) -> Iterator[DoctorFinding]:
+    """Supervisors on standby whose settings differ from those of the leader."""
+    for one in others:
+        settings = one.info.get("settings")
+        if not isinstance(settings, dict):
+            continue
+        differ = sorted(
+            name
+            for name, value in leader.settings.items()
+            if name in settings and settings[name] != value
+        )
+        if differ:
+            values = ", ".join(
+                f"{name} {settings[name]}, not {leader.settings[name]}" for name in differ
+            )
+            message = f"{one.name} has other settings than the leader {leader.name}: {values}"
+            yield finding("settings", "warn", one_line(message), supervisor=one.name, differ=differ)
+
+
+def _check_clocks(supervisors: tuple[SupervisorInfo, ...]) -> Iterator[DoctorFinding]:
+    """Supervisors whose clock differs from that of Redis."""
+    skews = {
+        one.name: clock_ms - one.last_seen_ms
+        for one in supervisors
+        if isinstance(clock_ms := one.info.get("clock_ms"), int)
+    }
+    wrong = {name: skew for name, skew in skews.items() if abs(skew) > SKEW_MS}
+    if wrong:
+        each = ", ".join(
+            f"{name} {format_duration(abs(skew))} {'ahead' if skew > 0 else 'behind'}"
+            for name, skew in wrong.items()
+        )
+        message = (
+            f"different from Redis: {each}. Tasks are safe, but logs are hard to compare. Use NTP"
+        )
+        yield finding("supervisor clocks", "warn", one_line(message), skew_ms=wrong)
+
+
+def check_read_only(client: Client) -> Iterator[DoctorFinding]:
+    """Whether the fleet is read-only."""
+    mode = client.fleet.status().read_only
+    if mode is None:
+        yield finding("read-only", "ok", "no: tasks can be enqueued and started", read_only=False)
+        return
+    by = mode.role
+    command = "Run: coordq fleet read-only off" if mode.by_operator else "See: coordq fleet status"
+    reason = f" ({mode.reason})" if mode.reason else ""
+    message = f"yes, by {by}, {mode.who}{reason}: no task is enqueued or started. {command}"
+    yield finding("read-only", "warn", one_line(message), read_only=True, **mode.to_json())

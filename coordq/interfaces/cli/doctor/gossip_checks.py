@@ -1,0 +1,96 @@
+"""Checks of gossip, if it is used: its members, UDP, keys, and the version of kinship."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import settings
+from coordq.base.wording import join_names, pluralize
+from coordq.errors import InvalidSetting
+from coordq.interfaces.cli.doctor.finding import DoctorFinding, finding
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.coordination.gossip.local_member import LocalMember, MemberReport
+    from coordq.coordination.gossip.model import GossipMember
+
+ANSWER_S: Final = 3.0
+KINSHIP_WANTED: Final = (0, 5)
+TCP_TRIED_MAX: Final = 3
+TCP_PROBES_MIN: Final = 5
+TCP_PROBES_SHARE: Final = 0.1
+
+
+def check_gossip(client: Client) -> Iterator[DoctorFinding]:
+    """Joins, and asks each member for a report by UDP. Raises GossipUnreachable."""
+    from coordq.base.addresses import parse_seeds
+    from coordq.coordination.gossip._sync.seeds import find_seeds
+    from coordq.coordination.gossip.local_member import LocalMember
+    from coordq.coordination.gossip.node import kinship_version
+    from coordq.fleet.supervisor.membership.gossip_view import member_name
+
+    registered = find_seeds(client.engine)
+    seeds = (*parse_seeds(settings.get("GOSSIP", "")), *registered.values())
+    if not seeds:
+        return
+    try:
+        own = LocalMember.join_as_client(client.namespace, seeds)
+    except InvalidSetting as error:
+        yield finding("gossip", "warn", f"not checked: {error}", code=error.code)
+        return
+    with closing(own):
+        reports, silent = own.query(ANSWER_S)
+        names = {one.name for one in own.members()} - {own.node.name}
+        outside = sorted(name for name in registered if member_name(name) not in names)
+        message = pluralize(len(names), "member")
+        if outside:
+            message += f"; only Redis knows {join_names(outside)}: check their key and address"
+        yield finding("gossip", "warn" if outside else "ok", message, outside=outside)
+        yield _check_udp(own, reports, silent)
+        key_ids = own.node.key_ids()
+    if len(key_ids) > 1 or any(one.key_ids != key_ids for one in reports.values()):
+        message = "a rotation has not ended on all members. See: coordq fleet gossip rotate-key -h"
+        yield finding("gossip keys", "warn", message)
+    yield check_versions([kinship_version(), *(one.kinship_version for one in reports.values())])
+
+
+def _check_udp(
+    own: LocalMember, reports: Mapping[str, MemberReport], silent: Sequence[GossipMember]
+) -> DoctorFinding:
+    """Probes fall back to TCP, so without UDP all members look healthy while news crawls."""
+    advice = "Open the gossip ports for UDP, in both directions"
+    if silent:
+        names = [one.name for one in silent]
+        if own.node.join([one.address for one in silent[:TCP_TRIED_MAX]]):
+            message = f"TCP gets through, UDP does not: {join_names(names)}. {advice}"
+            return finding("gossip UDP", "bad", message, members=names)
+        message = f"no answer by UDP or TCP from {join_names(names)}: down, or behind a firewall"
+        return finding("gossip UDP", "warn", message, members=names)
+    names = sorted(
+        name
+        for name, one in reports.items()
+        if one.tcp_probes >= max(TCP_PROBES_MIN, one.probes * TCP_PROBES_SHARE)
+    )
+    if names:
+        message = f"{join_names(names)} often reached other members only by TCP. {advice}"
+        return finding("gossip UDP", "warn", message, members=names)
+    return finding("gossip UDP", "ok", "every member answers a datagram from here", members=[])
+
+
+def check_versions(versions: Sequence[str]) -> DoctorFinding:
+    """Checks the oldest version of kinship that a member has."""
+    oldest = min(versions, key=_release)
+    if _release(oldest) >= KINSHIP_WANTED:
+        return finding("kinship", "ok", f"{oldest} or newer", version=oldest)
+    message = (
+        f"{oldest} may call a healthy member dead for a moment after a partition has healed. Tasks "
+        "are safe. Run on all members: pip install 'kinship>=0.5'"
+    )
+    return finding("kinship", "warn", message, version=oldest)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d{1,9}", version)[:2]))

@@ -1,0 +1,288 @@
+"""The checks of `coordq doctor`, starting with those of the Redis servers."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.clock import monotonic, now_ms
+from coordq.base.durations import format_duration
+from coordq.base.wording import pluralize
+from coordq.errors import CoordqError
+from coordq.interfaces.cli.doctor import (
+    fleet_checks,
+    gossip_checks,
+    judge_checks,
+    memory_checks,
+    task_checks,
+)
+from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
+from coordq.interfaces.cli.views.text_format import format_number, format_size, one_line
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.tasks.queues.calls import NamespaceStats
+
+PINGS: Final = 20
+SLOW_MS: Final = 10.0
+SKEW_MS: Final = 1000.0
+FULL_SHARE: Final = 0.8
+
+LEASE_MODE: Final = (
+    "lease mode: claims are safe as long as Redis keeps what it has acknowledged. After a failover "
+    "that lost writes, or a pause longer than the lease, a task may run twice; the late outcome is "
+    "refused by its fence. Two supervisors may then consider themselves the leader; writes of the "
+    "older one are refused by its epoch. Pass ctx.fence to external systems."
+)
+CONSENSUS_MODE: Final = (
+    "with a consensus store: its elections and decisions survive a failover of Redis. Claims stay "
+    "in Redis: after a failover that lost writes, or a pause longer than the lease, a task may run "
+    "twice. Pass ctx.fence to external systems."
+)
+
+
+def run_checks(
+    connect: Callable[[], Client], consensus: str | None = None
+) -> Iterator[DoctorFinding]:
+    """Run all checks in their order; without Redis only those of the store at `consensus`."""
+    start = monotonic()
+    try:
+        client = connect()
+    except CoordqError as error:
+        yield finding("connection", "bad", str(error), code=error.code)
+        yield from _check_consensus(consensus)
+        return
+    with client:
+        duration = format_duration((monotonic() - start) * 1000)
+        message = f"{client.engine.address.shown} answers; connected in {duration}"
+        yield finding("connection", "ok", message)
+        for name, check in CHECKS.items():
+            try:
+                yield from check(client)
+            except CoordqError as error:
+                yield finding(name, "bad", f"the check failed: {error}", code=error.code)
+        yield from _check_consensus(consensus)
+        yield from _check_mode(consensus, client)
+
+
+def _check_mode(url: str | None, client: Client) -> Iterator[DoctorFinding]:
+    """The fleet may use a store that this command was not given."""
+    from coordq.fleet.supervisor.election_mode import get_binding
+
+    bound = ""
+    with suppress(CoordqError):  # the check of the supervisors has reported it
+        bound = client.engine.run(get_binding()).url
+    if bound and url is None:
+        message = (
+            f"not checked: supervisors are elected through {bound}. Set COORDQ_CONSENSUS; or, "
+            "to go on without a store, stop them and run: coordq fleet lease-mode"
+        )
+        yield finding("consensus", "warn", one_line(message))
+    yield finding("mode", "info", CONSENSUS_MODE if url or bound else LEASE_MODE)
+
+
+def _check_consensus(url: str | None) -> Iterator[DoctorFinding]:
+    if url is not None:
+        from coordq.interfaces.cli.doctor.consensus_checks import check_consensus
+
+        yield from check_consensus(url)
+
+
+# -- Redis -----------------------------------------------------------------------------------------
+
+
+def _check_latency(client: Client) -> Iterator[DoctorFinding]:
+    times = []
+    for _ in range(PINGS):
+        start = monotonic()
+        client.engine.execute(0, "PING")
+        times.append((monotonic() - start) * 1000)
+    median = statistics.median(times)
+    grade: Grade = "warn" if median > SLOW_MS else "ok"
+    message = f"median round trip {median:.2f} ms, maximum {max(times):.2f} ms of {PINGS}"
+    yield finding("latency", grade, message, p50_ms=round(median, 3), max_ms=round(max(times), 3))
+
+
+def _check_servers(client: Client) -> Iterator[DoctorFinding]:
+    """Check each server once, even if it holds several shards."""
+    from coordq.engine.schema import read_info
+
+    seen: set[str] = set()
+    for shard in range(client.engine.shards):
+        info = read_info(client.engine.execute(shard, "INFO"))
+        if info.get("run_id", "?") in seen:
+            continue
+        seen.add(info.get("run_id", "?"))
+        for check in (_version, _eviction, _memory, _persistence, _replicas):
+            yield check(info)
+
+
+def _version(info: dict[str, str]) -> DoctorFinding:
+    product = "Valkey" if "valkey_version" in info else "Redis"
+    version = info.get("valkey_version") or info.get("redis_version", "?")
+    mode = info.get("redis_mode", "standalone")
+    return finding("version", "ok", f"{product} {version}, {mode}", version=version)
+
+
+def _eviction(info: dict[str, str]) -> DoctorFinding:
+    policy = info.get("maxmemory_policy", "noeviction")
+    if policy == "noeviction":
+        message = "noeviction: Redis refuses new tasks when its memory is full"
+        return finding("eviction", "ok", message, policy=policy)
+    message = (
+        f"maxmemory-policy is {policy}: Redis deletes tasks when maxmemory is reached, so coordq "
+        "refuses it. Run: redis-cli config set maxmemory-policy noeviction"
+    )
+    return finding("eviction", "warn", message, policy=policy)
+
+
+def _memory(info: dict[str, str]) -> DoctorFinding:
+    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+    if not limit:
+        message = f"{format_size(used)} used; without a limit, Redis can fill the machine's memory"
+        return finding("memory", "ok", message, used=used, limit=0)
+    share = used / limit
+    message = f"{format_size(used)} of {format_size(limit)} used ({100 * share:.0f} %)"
+    grade: Grade = "bad" if share >= 1 else "warn" if share > FULL_SHARE else "ok"
+    return finding("memory", grade, message, used=used, limit=limit)
+
+
+def _persistence(info: dict[str, str]) -> DoctorFinding:
+    if info.get("aof_last_write_status", "ok") != "ok":
+        message = "Redis cannot write its append-only file. Check whether the disk is full"
+        return finding("persistence", "bad", message)
+    if info.get("rdb_last_bgsave_status", "ok") != "ok":
+        message = "Redis could not write its last snapshot. Check whether the disk is full"
+        return finding("persistence", "bad", message)
+    if info.get("aof_enabled") == "1":
+        message = "append-only file is on; a crash of the machine can lose the last second"
+        return finding("persistence", "ok", message, aof=True)
+    has_snapshot = int(info.get("rdb_last_save_time", 0)) > _started_s(info)
+    problem = "only snapshots: a crash loses all later changes" if has_snapshot else "off"
+    message = f"{problem}. Run: redis-cli config set appendonly yes"
+    return finding("persistence", "warn", message, aof=False)
+
+
+def _started_s(info: dict[str, str]) -> float:
+    return now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
+
+
+def _replicas(info: dict[str, str]) -> DoctorFinding:
+    if info.get("role", "master") != "master":
+        message = "this server is a replica and refuses writes. Use the address of its primary"
+        return finding("replicas", "bad", message)
+    replicas = int(info.get("connected_slaves", 0))
+    if not replicas:
+        return finding("replicas", "info", "none: this is the only server", replicas=0)
+    message = (
+        f"{replicas} connected. Replication is asynchronous: a failover can lose the last writes. "
+        "Enqueue important tasks with durability='replica'"
+    )
+    return finding("replicas", "ok", message, replicas=replicas)
+
+
+def _check_clock(client: Client) -> Iterator[DoctorFinding]:
+    before = now_ms()
+    seconds, micros = client.engine.execute(0, "TIME")
+    skew = int(seconds) * 1000 + int(micros) / 1000 - (before + now_ms()) / 2
+    grade: Grade = "warn" if abs(skew) > SKEW_MS else "ok"
+    direction = "ahead of" if skew > 0 else "behind"
+    message = f"Redis is {format_duration(round(abs(skew)))} {direction} this machine"
+    if grade == "warn":
+        message += ". Leases are safe, but ages and --at are wrong. Use NTP"
+    yield finding("clock", grade, message, skew_ms=round(skew, 1))
+
+
+# -- coordq's data ---------------------------------------------------------------------------------
+
+
+def _check_schema(client: Client) -> Iterator[DoctorFinding]:
+    from coordq.engine.schema import SCHEMA
+
+    shards = client.engine.shards
+    message = f"namespace {client.namespace!r}, schema {SCHEMA}, {pluralize(shards, 'shard')}"
+    yield finding("schema", "ok", message, schema=SCHEMA, shards=shards, namespace=client.namespace)
+
+
+def _check_scripts(client: Client) -> Iterator[DoctorFinding]:
+    """Whether the servers accept every script, and compute the same hash as we do."""
+    from coordq.engine import scripts
+
+    names = scripts.names()
+    wrong = []
+    for shard in range(client.engine.shards):
+        for name in names:
+            script = scripts.load(name)
+            sha = client.engine.execute(shard, "SCRIPT", "LOAD", script.source)
+            if sha.decode() != script.sha:
+                wrong.append(name)
+    if wrong:
+        yield finding("scripts", "bad", f"these have an unexpected hash: {', '.join(wrong)}")
+    else:
+        yield finding("scripts", "ok", f"all {len(names)} scripts load", scripts=len(names))
+
+
+def _check_claims(client: Client) -> Iterator[DoctorFinding]:
+    from coordq.engine import keys
+
+    held = expired = 0
+    for shard in range(client.engine.shards):
+        lease = keys.lease(keys.root(client.namespace, shard))
+        seconds, _ = client.engine.execute(shard, "TIME")
+        held += int(client.engine.execute(shard, "ZCARD", lease))
+        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", int(seconds) * 1000))
+    if not expired:
+        message = f"{pluralize(held, 'task')} claimed, no lease has expired"
+        yield finding("claims", "ok", message, held=held)
+        return
+    message = (
+        f"{format_number(expired)} of {pluralize(held, 'claim')} expired; any running worker takes "
+        "them back"
+    )
+    yield finding("claims", "warn", message, held=held, expired=expired)
+
+
+def _check_queues(client: Client) -> Iterator[DoctorFinding]:
+    stats = client.stats()
+    problems = "; ".join(_queue_problems(stats))
+    queues, dead = (
+        pluralize(len(stats.queues), "queue"),
+        pluralize(stats.dead_letters, "dead letter"),
+    )
+    grade: Grade = "warn" if problems else "ok"
+    yield finding("queues", grade, problems or f"{queues}, {dead}", dead=stats.dead_letters)
+
+
+def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
+    served = {str(name) for worker in stats.workers for name in worker.info.get("queues", [])}
+    for queue in stats.queues:
+        ready = pluralize(queue.ready, "ready task")
+        if queue.paused and queue.ready:
+            yield f"{queue.name} is paused with {ready}"
+        elif queue.ready and queue.name not in served:
+            yield f"no worker runs tasks of {queue.name}, which has {ready}"
+        if queue.max_backlog and queue.backlog >= queue.max_backlog:
+            waiting, high = format_number(queue.backlog), format_number(queue.max_backlog)
+            yield f"{queue.name} is full: {waiting} of {high} tasks"
+
+
+CHECKS: Final = {
+    "latency": _check_latency,
+    "servers": _check_servers,
+    "clock": _check_clock,
+    "schema": _check_schema,
+    "scripts": _check_scripts,
+    "claims": _check_claims,
+    "workers": fleet_checks.check_workers,
+    "supervisors": fleet_checks.check_supervisors,
+    "read-only": fleet_checks.check_read_only,
+    "gossip": gossip_checks.check_gossip,
+    "judges": judge_checks.check_judges,
+    "sqlite": memory_checks.check_sqlite,
+    "cold-store": memory_checks.check_cold_store,
+    "queues": _check_queues,
+    "tasks": task_checks.check_tasks,
+    "schedules": task_checks.check_schedules,
+}

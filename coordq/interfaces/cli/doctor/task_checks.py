@@ -1,0 +1,116 @@
+"""Checks for tasks that no live worker can run, and for schedules that do not fire."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, count, islice
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.wording import join_names, pluralize
+from coordq.engine import keys
+from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.interfaces.cli.doctor.finding import DoctorFinding, finding
+from coordq.work.claims._sync.claim_next import active_claimants
+from coordq.work.explain.sentences import explain_unserved
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.claims.calls import Claimant
+    from coordq.work.tasks.model import Task
+    from coordq.work.tasks.queues.calls import WorkerView
+
+PAGE: Final = 200
+SHOWN_MAX: Final = 20
+SCHEDULED_MAX: Final = 1000
+_ID_LENGTH: Final = 22
+
+
+def check_tasks(client: Client) -> Iterator[DoctorFinding]:
+    """Reports one task for each queue, name and requirement that no live worker serves."""
+    found = list(islice(_unserved(client), SHOWN_MAX + 1))
+    yield from found[:SHOWN_MAX]
+    if len(found) > SHOWN_MAX:
+        yield finding("tasks", "warn", "there are more. See: coordq list --state ready")
+    elif not found:
+        yield finding("tasks", "ok", "none was found that no worker can run")
+
+
+def _unserved(client: Client) -> Iterator[DoctorFinding]:
+    stats = client.stats()
+    ready = chain.from_iterable(
+        _unserved_ready_tasks(client, shard, queue.name, stats.workers)
+        for queue in stats.queues
+        if queue.ready
+        for shard in range(client.engine.shards)
+    )
+    scheduled = client.tasks.list(state="scheduled", limit=SCHEDULED_MAX) if stats.workers else []
+    claimants = _claimants(client)
+    seen: set[tuple[str, str]] = set()
+    for task in chain(ready, scheduled):
+        kind = (task.queue, task.spec.route)
+        if kind not in seen and (why := _why_unserved(*kind, stats.workers, claimants)):
+            message = f"{task.name} cannot run, such as {task.id}: {why}"
+            yield finding("tasks", "warn", message, task=task.name, queue=task.queue, id=task.id)
+        seen.add(kind)
+
+
+def _claimants(client: Client) -> set[Claimant]:
+    return active_claimants(client.engine)
+
+
+def _why_unserved(
+    queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
+) -> str:
+    is_claimed = any(one.takes(queue, route) for one in claimants)
+    return "" if is_claimed else explain_unserved(queue, route, workers)
+
+
+def _unserved_ready_tasks(
+    client: Client, shard: int, queue: str, workers: Sequence[WorkerView]
+) -> Iterator[Task]:
+    """Yields a task of each ready list that nobody takes from, however long the other lists are."""
+    root = keys.root(client.namespace, shard)
+    for name in _members(client, shard, keys.ready_index(root, queue)):
+        if not explain_unserved(queue, name[1:].removesuffix("~"), workers):
+            continue
+        tenants = [""]
+        if name.endswith("~"):
+            tenants = [*islice(_members(client, shard, keys.fair(root, queue, name)), PAGE)]
+        lists = (keys.ready_list(root, queue, name + tenant) for tenant in tenants)
+        yield from islice((task for key in lists for task in _ready_tasks(client, shard, key)), 1)
+
+
+def _members(client: Client, shard: int, key: str) -> Iterator[str]:
+    for start in count(0, PAGE):
+        page = client.engine.execute(shard, "ZRANGE", key, start, start + PAGE - 1)
+        yield from (member.decode(errors="replace") for member in page)
+        if len(page) < PAGE:
+            return
+
+
+def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
+    """Yields the newest tasks of a list. It also holds entries of tasks that were cancelled."""
+    for entry in client.engine.execute(shard, "LRANGE", key, -PAGE, -1):
+        with suppress(TaskNotFound, UnrecognizedData):
+            task = client.tasks.get(entry[:_ID_LENGTH].decode(errors="replace"))
+            if task.state == "ready":
+                yield task
+
+
+def check_schedules(client: Client) -> Iterator[DoctorFinding]:
+    """Reports schedules that do not fire, or whose task no live worker can run."""
+    views, workers = client.schedules.list(), client.workers.list()
+    claimants = _claimants(client)
+    problems: dict[str, list[str]] = {}
+    for view in views:
+        unserved = ""
+        if view.state == "active":
+            spec = view.schedule.task_request(0, shard=0).template.spec
+            unserved = _why_unserved(spec.queue, spec.route, workers, claimants)
+        for problem in filter(None, (view.problem, view.warning, unserved)):
+            problems.setdefault(problem, []).append(view.name)
+    for problem, names in problems.items():
+        yield finding("schedules", "warn", f"{join_names(names)}: {problem}", schedules=names)
+    if not problems:
+        yield finding("schedules", "ok", pluralize(len(views), "schedule"))

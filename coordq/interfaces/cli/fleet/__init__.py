@@ -1,0 +1,1 @@
+"""Commands for supervisors, groups of workers, agents and messages."""

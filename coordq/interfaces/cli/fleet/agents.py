@@ -1,0 +1,198 @@
+"""`coordq agent`: the registry of agents."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_name
+from coordq.errors import InvalidInput, is_error
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.consensus_option import consensus_option
+from coordq.interfaces.cli.fleet.routing import route_command
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
+from coordq.interfaces.cli.views.agents import (
+    AGENT_COLUMNS,
+    STATS_COLUMNS,
+    agent_fields,
+    agent_rows,
+    stats_rows,
+)
+
+if TYPE_CHECKING:
+    from coordq.fleet.agents.directory import AgentView
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq agent list --role reader --capability http --max-load 0.5
+  coordq agent route "I was charged twice"
+  coordq agent register ann --role reviewer --capability python --ttl 5m
+  coordq agent update crawler --weight 2 --stand-ins crawler-b
+"""
+
+
+@click.group("agent", cls=CLIGroup, epilog=_EXAMPLES)
+def agent_command(_cli: GlobalOptions) -> None:
+    """Find, register and describe agents.
+
+    The agents of running workers are registered automatically.
+    """
+
+
+agent_command.add_command(route_command)
+
+
+@agent_command.command("show")
+@click.argument("name")
+def agent_show(cli: GlobalOptions, *, name: str) -> None:
+    """Show everything about an agent."""
+    cli.print_fields(cli.client.agents.get(name), agent_fields)
+
+
+@agent_command.command("list")
+@click.argument("words", nargs=-1)
+@option("--role", "Only agents with this role.", default="")
+@option("--capability CAPABILITY", "Only agents with this capability.", multiple=True)
+@option("--zone", "Only agents in this zone.", default="")
+@option("--task NAME", "Only agents that run this task.", default="")
+@option("--max-load SHARE", "Only agents with at most this load, 0 to 1.", type=float)
+@option(
+    "--state",
+    "hosted: by a worker. external: registered by hand. online: one of these two.",
+    choices=("online", "hosted", "external", "offline", "all"),
+    default="all",
+)
+@option("--limit N", "How many to list at most.", type=int)
+def agent_list(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) -> None:
+    """List the known agents, or those that match all filters.
+
+    They are sorted by name. With WORDS, agents that have more of them in their descriptions come
+    first, then those with less load.
+    """
+    agents = cli.client.agents.find(text=" ".join(words), **_arguments(filters))
+    if not words:
+        agents.sort(key=lambda agent: agent.name)
+    cli.print_table(agents, AGENT_COLUMNS, agent_rows, empty="There are no such agents.")
+
+
+_description_options = option_group(
+    option("--interests TEXT", "Topics it is interested in, for routing."),
+    option("--zone", "Host, rack or site where it runs."),
+    option("--max-concurrency N", "Number of tasks that it can run at once.", type=int),
+    option("--weight X", "Its share of the work. Default: 1.", type=float),
+    option("--stand-ins AGENT", "Who can stand in for it.", multiple=True),
+    option("--expected-version N", "Fail if its version is not N; 0: if it exists.", type=int),
+)
+
+
+@agent_command.command("register")
+@click.argument("name")
+@option("--role", "Its role.")
+@option("--capability CAPABILITY", "One of its capabilities.", multiple=True)
+@option("--task NAME", "A task that it can run.", multiple=True)
+@option("--persona TEXT|JSON", "Its persona: text, or an object such as {domain: ...}.")
+@_description_options
+@option("--ttl", "It is offline after this time without a renewal. Default: 30s.", type=DURATION)
+def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Register or renew an agent that does not run in a worker."""
+    profile = _arguments(_given(options))
+    if "task" in profile:
+        profile["tasks"] = profile.pop("task")
+    if str(profile.get("persona", "")).startswith("{"):
+        profile["persona"] = _parse_persona(profile["persona"])
+    agent = cli.client.agents.register(name, **profile)
+    _print_version(cli, agent, "registered")
+
+
+@agent_command.command("update")
+@click.argument("name")
+@_description_options
+@option(
+    "--reset",
+    "Use the agent's own value again.",
+    multiple=True,
+    choices=("interests", "zone", "max-concurrency", "weight", "stand-ins"),
+)
+@consensus_option
+def agent_update(
+    cli: GlobalOptions,
+    *,
+    name: str,
+    reset: tuple[str, ...],
+    expected_version: int | None,
+    **options: Any,
+) -> None:
+    """Override the description of an agent, also after restarts."""
+    changes = _arguments(_given(options)) | {field.replace("-", "_"): None for field in reset}
+    if not changes:
+        raise click.UsageError("There is nothing to change: give an option such as --weight 2.")
+    agent = cli.client.agents.update(
+        name, expected_version=expected_version, by=_operator(), **changes
+    )
+    _print_version(cli, agent, "updated")
+
+
+@agent_command.command("unregister")
+@click.argument("name")
+@option("--forget", "Delete its description, too.", is_flag=True)
+@yes_option
+@consensus_option
+def agent_unregister(cli: GlobalOptions, *, name: str, forget: bool, yes: bool) -> None:
+    """Take an agent offline that does not run in a worker."""
+    if forget:
+        confirm(f"Delete the description of agent {name!r}?", yes=yes)
+    changed = cli.client.agents.unregister(name, forget=forget)
+    cli.print(
+        {"agent": name, "forgotten": forget, "changed": changed},
+        f"agent {name} is {'forgotten' if forget else 'offline'}",
+    )
+
+
+@agent_command.command("stats")
+def agent_stats(cli: GlobalOptions) -> None:
+    """Show how many tasks each agent has run, and how long they took.
+
+    The numbers outlive workers, and include `coordq task finish`. A failed attempt that is retried
+    counts as failed. The rate of the last minute needs a supervisor.
+    """
+    cli.print_table(
+        cli.client.agents.stats(), STATS_COLUMNS, stats_rows, empty="There are no workers."
+    )
+
+
+def _operator() -> str:
+    """The user's name if it is a valid name for an operator."""
+    try:
+        return check_name("operator", user_name())
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        return "operator"
+
+
+def _given(options: dict[str, Any]) -> dict[str, Any]:
+    """The options that the user has given."""
+    return {name: value for name, value in options.items() if value not in (None, ())}
+
+
+def _arguments(options: dict[str, Any]) -> dict[str, Any]:
+    """The options under the names of the client's arguments."""
+    names = {"capability": "capabilities"}
+    return {names.get(name, name): value for name, value in options.items()}
+
+
+def _print_version(cli: GlobalOptions, agent: AgentView, change: str) -> None:
+    cli.print(agent, f"agent {agent.name} is {change}: version {agent.version}")
+
+
+def _parse_persona(text: str) -> Any:
+    try:
+        return read_json(text)
+    except ValueError as error:
+        raise click.UsageError(
+            f"--persona starts with a brace, but is not valid JSON: {error}."
+        ) from error

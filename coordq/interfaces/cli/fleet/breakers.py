@@ -1,0 +1,121 @@
+"""`coordq fleet breaker`: circuit breakers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.base.durations import format_duration
+from coordq.interfaces.cli.click_base import CLIGroup
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import reason_option, user_name
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
+
+if TYPE_CHECKING:
+    from coordq.fleet.breakers.calls import BreakerView
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq fleet breaker list
+  coordq fleet breaker open openai --reason "maintenance"
+  coordq fleet breaker reset openai
+"""
+_COLUMNS: Final = (
+    Column("Subject"),
+    Column("State"),
+    Column("Calls", right=True, drop=1),
+    Column("Failed", right=True),
+    Column("Slow", right=True, drop=4),
+    Column("Refused", right=True, drop=2),
+    Column("Opened", right=True, drop=3),
+    Column("Reason", truncate=True),
+)
+_STYLES: Final = {"closed": "green", "open": "bold red", "half-open": "yellow"}
+_subject_argument = click.argument("subject")
+
+
+@click.group("breaker", cls=CLIGroup, epilog=_EXAMPLES)
+def breaker_command(_cli: GlobalOptions) -> None:
+    """Show and control circuit breakers.
+
+    A breaker opens when calls to its subject, such as an agent or a service, fail too often. Calls
+    are then refused until it closes. Its thresholds are set in Python, with `client.breakers.set`.
+    """
+
+
+@breaker_command.command("list")
+def breaker_list(cli: GlobalOptions) -> None:
+    """List circuit breakers with their recent calls."""
+    cli.print_table(
+        cli.client.breakers.list(), _COLUMNS, _rows, empty="There are no circuit breakers."
+    )
+
+
+def _rows(views: Iterable[BreakerView]) -> Iterable[Row]:
+    for view in views:
+        counts = (view.calls, view.failures, view.slow, view.rejected, view.opened)
+        yield view.subject, _state(view), *map(format_number, counts), one_line(view.reason)
+
+
+@breaker_command.command("show")
+@_subject_argument
+def breaker_show(cli: GlobalOptions, *, subject: str) -> None:
+    """Show a circuit breaker: its state, its calls and its thresholds."""
+    cli.print_fields(cli.client.breakers.get(subject), _fields)
+
+
+def _fields(view: BreakerView) -> Fields:
+    fields: Fields = [("subject", view.subject), ("state", _state(view))]
+    if view.state == "open" and not view.forced:
+        fields.append(("next trial in", format_duration(view.wait_ms)))
+    if view.state == "half-open" and not view.forced:
+        fields.append(
+            ("trial calls", f"{view.probes_succeeded} succeeded, {view.probes_running} running")
+        )
+    if view.since_ms:
+        fields += [("since", format_time(view.since_ms)), ("reason", one_line(view.reason))]
+    total = _calls(view.total_calls, view.total_failures, view.total_slow)
+    return [
+        *fields,
+        ("recent calls", _calls(view.calls, view.failures, view.slow)),
+        ("all calls", f"{total}, {format_number(view.rejected)} refused"),
+        ("opened", f"{format_number(view.opened)} times"),
+        (
+            "opens at" if view.has_own_thresholds else "opens at (default)",
+            view.thresholds.describe(),
+        ),
+    ]
+
+
+def _calls(calls: int, failures: int, slow: int) -> str:
+    return f"{format_number(calls)}, {format_number(failures)} failed, {format_number(slow)} slow"
+
+
+def _state(view: BreakerView) -> Cell:
+    state = view.forced or view.state
+    return Cell(f"{state}, forced" if view.forced else state, _STYLES.get(state, ""))
+
+
+@breaker_command.command("open")
+@_subject_argument
+@reason_option
+def breaker_open(cli: GlobalOptions, *, subject: str, reason: str) -> None:
+    """Refuse all calls to SUBJECT until the circuit breaker is reset."""
+    cli.print(
+        cli.client.breakers.open(subject, by=user_name(), reason=reason),
+        f"breaker {subject} is open until it is reset",
+    )
+
+
+@breaker_command.command("reset")
+@_subject_argument
+@reason_option
+def breaker_reset(cli: GlobalOptions, *, subject: str, reason: str) -> None:
+    """Close a circuit breaker, clear its counters, and let it work automatically again."""
+    cli.print(
+        cli.client.breakers.reset(subject, by=user_name(), reason=reason),
+        f"breaker {subject} is closed, and works automatically",
+    )

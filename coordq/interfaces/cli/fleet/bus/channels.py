@@ -1,0 +1,191 @@
+"""`coordq bus list`, `show`, `groups`, `capacity` and `delivery`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION, SIZE
+from coordq.interfaces.cli.shared_options import limit_option
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row, print_json
+from coordq.interfaces.cli.views.text_format import format_age, format_number, format_size, one_line
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.calls.queries import (
+        ChannelCapacity,
+        ChannelView,
+        GroupDelivery,
+        GroupView,
+    )
+
+_CHANNEL_COLUMNS: Final = (
+    Column("Channel", truncate=True),
+    Column("Waiting", right=True),
+    Column("Size", right=True, drop=1),
+    Column("Full", right=True, drop=2),
+    Column("Published", right=True),
+    Column("Done", right=True),
+    Column("Groups", right=True),
+    Column("Last used", right=True, drop=3),
+)
+_GROUP_COLUMNS: Final = (
+    Column("Group", truncate=True),
+    Column("Patterns", truncate=True),
+    Column("Unacked", right=True),
+    Column("Delivered", right=True),
+    Column("Redelivered", right=True, drop=2),
+    Column("Handled", right=True),
+    Column("Dead", right=True),
+    Column("Consumers", right=True),
+    Column("Last seen", right=True, drop=1),
+)
+_CAPACITY_COLUMNS: Final = (
+    Column("Channel", truncate=True),
+    Column("Messages", right=True),
+    Column("Size", right=True),
+)
+NEARLY_FULL: Final = 0.8
+
+
+@click.command("list", cls=CLICommand)
+@limit_option()
+def bus_list(cli: GlobalOptions, *, limit: int) -> None:
+    """List channels in use: topics, mailboxes and sessions.
+
+    The last used one comes first.
+    """
+    views = cli.client.bus.channels(limit=limit)
+    empty = "No channel has been used recently."
+    cli.print_table(views, _CHANNEL_COLUMNS, _channel_rows, empty=empty)
+
+
+def _channel_rows(views: Iterable[ChannelView]) -> Iterable[Row]:
+    for view in views:
+        yield (
+            view.name,
+            format_number(view.entries),
+            format_size(view.bytes),
+            Cell(f"{view.fill_level:.0%}", "yellow" if view.fill_level >= NEARLY_FULL else ""),
+            format_number(view.published),
+            format_number(view.handled),
+            format_number(len(view.groups)),
+            _ago(view.used_ms),
+        )
+
+
+def _ago(ms: int) -> str:
+    return f"{format_age(ms)} ago" if ms else "never"
+
+
+@click.command("show", cls=CLICommand)
+@click.argument("channel")
+def bus_show(cli: GlobalOptions, *, channel: str) -> None:
+    """Show a channel: its messages, its capacity and its consumer groups."""
+    cli.print_fields(cli.client.bus.channel(channel), _channel_fields)
+
+
+def _channel_fields(view: ChannelView) -> Fields:
+    fields: Fields = [
+        ("channel", view.name),
+        ("waiting", f"{view.critical} critical, {view.normal} normal, {view.low} low"),
+        ("messages", f"{format_number(view.entries)} of {format_number(view.max_entries)}"),
+        ("size", f"{format_size(view.bytes)} of {format_size(view.max_bytes)}"),
+        ("published", f"{format_number(view.published)}, {format_number(view.handled)} done"),
+        ("groups", ", ".join(view.groups) or "none"),
+        ("last used", _ago(view.used_ms)),
+    ]
+    return fields + ([("leaving", ", ".join(view.leaving))] if view.leaving else [])
+
+
+@click.command("groups", cls=CLICommand)
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
+    """List consumer groups: their patterns, counters and consumers."""
+    views = [cli.client.bus.group(name) for name in names] if names else cli.client.bus.groups()
+    cli.print_table(views, _GROUP_COLUMNS, _group_rows, empty="There are no consumer groups.")
+
+
+def _group_rows(views: Iterable[GroupView]) -> Iterable[Row]:
+    for view in views:
+        counters = view.counters
+        yield (
+            view.name,
+            " ".join(view.group.patterns) or "its mailbox",
+            format_number(view.in_flight),
+            format_number(counters["taken"]),
+            format_number(counters["again"]),
+            format_number(counters["handled"]),
+            Cell(format_number(counters["dead"]), "red" if counters["dead"] else ""),
+            format_number(len(view.consumers)),
+            _ago(max(view.consumers.values(), default=0)),
+        )
+
+
+@click.command("capacity", cls=CLICommand)
+@click.argument("channel", required=False)
+@option("--max-entries N", "Number of messages. 0: use the default.", type=click.IntRange(min=0))
+@option("--max-bytes", "Size of all messages.", type=SIZE, default="32M")
+def bus_capacity(
+    cli: GlobalOptions, *, channel: str | None, max_entries: int | None, max_bytes: int
+) -> None:
+    """Set how many messages can wait in a channel.
+
+    CHANNEL can be a pattern such as 'orders.*', or '**' for all. Messages with low priority are
+    accepted up to 80 % of the capacity, normal ones up to 100 %, critical ones up to 110 %. Without
+    arguments, list all capacities that are set.
+    """
+    if channel is not None and max_entries is not None:
+        cli.client.bus.set_channel_capacity(channel, max_entries=max_entries, max_bytes=max_bytes)
+        capacity = f"{pluralize(max_entries, 'message')} and {format_size(max_bytes)}"
+        cli.print(
+            {"channel": channel, "max_entries": max_entries, "max_bytes": max_bytes},
+            f"capacity of {channel}: {capacity if max_entries else 'the default'}",
+        )
+    elif channel is None and max_entries is None:
+        capacities = cli.client.bus.channel_capacities()
+        empty = "All channels have the default capacity."
+        cli.print_table(capacities, _CAPACITY_COLUMNS, _capacity_rows, empty=empty)
+    else:
+        missing = "a CHANNEL" if channel is None else "--max-entries"
+        raise click.UsageError(
+            f"Give {missing}, too; `coordq bus capacity` alone lists all capacities."
+        )
+
+
+def _capacity_rows(capacities: Iterable[ChannelCapacity]) -> Iterable[Row]:
+    for one in capacities:
+        yield one.channel, format_number(one.max_entries), format_size(one.max_bytes)
+
+
+_COLUMNS: Final = (
+    Column("Group"),
+    Column("State"),
+    Column("Consumer", truncate=True),
+    Column("Deliveries", right=True, drop=1),
+    Column("Reason", truncate=True),
+)
+
+
+@click.command("delivery", cls=CLICommand)
+@click.argument("message_id", metavar="ID")
+@option("--wait", "Wait so long for all groups; exit with 1 unless all acknowledge.", type=DURATION)
+def bus_delivery(cli: GlobalOptions, *, message_id: str, wait: float | None) -> None:
+    """Show who has acknowledged a message, holds it, or gave it up."""
+    report = cli.client.bus.delivery(message_id, wait=wait)
+    if cli.json:
+        print_json(report)
+    else:
+        cli.print_table(report.groups, _COLUMNS, _rows, empty="")
+    if wait is not None and report.missing:
+        raise click.exceptions.Exit(1)
+
+
+def _rows(groups: Iterable[GroupDelivery]) -> Iterable[Row]:
+    for one in groups:
+        deliveries = "-" if one.deliveries is None else str(one.deliveries)
+        yield one.group, one.state, one.consumer or "-", deliveries, one_line(one.reason) or "-"

@@ -1,0 +1,104 @@
+"""`coordq bus dead-letter`: messages that no consumer could handle."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import (
+    AT_ONCE_MAX,
+    all_option,
+    check_selection,
+    confirm,
+    ids_argument,
+    limit_option,
+    print_changed,
+    yes_option,
+)
+from coordq.interfaces.cli.views.table import Column, Row
+from coordq.interfaces.cli.views.text_format import format_time, one_line
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.fleet.bus.dead_letters.calls import DeadMessage
+
+_COLUMNS: Final = (
+    Column("ID"),
+    Column("Group", truncate=True),
+    Column("Channel", truncate=True),
+    Column("Deliveries", right=True, drop=2),
+    Column("Time", drop=1),
+    Column("Reason", truncate=True),
+)
+_filters = option_group(
+    option("--group NAME", "Only messages of this group.", default=""),
+    option("--channel CHANNEL", "Only messages published to this channel.", default=""),
+)
+
+
+bus_dead_letter = CLIGroup(
+    "dead-letter", help="List, requeue and purge messages that were given up."
+)
+
+
+@bus_dead_letter.command("list")
+@_filters
+@limit_option()
+def bus_dead_letter_list(cli: GlobalOptions, *, group: str, channel: str, limit: int) -> None:
+    """List dead letters of the bus, the newest first."""
+    letters = cli.client.bus.dead_letters.list(group=group, channel=channel, limit=limit)
+    cli.print_table(letters, _COLUMNS, _rows, empty="There are no dead letters.")
+
+
+def _rows(letters: Iterable[DeadMessage]) -> Iterable[Row]:
+    for letter in letters:
+        yield (
+            letter.id,
+            letter.group or "-",
+            letter.channel,
+            str(letter.deliveries),
+            format_time(letter.at_ms),
+            one_line(letter.reason),
+        )
+
+
+@bus_dead_letter.command("requeue")
+@ids_argument
+@_filters
+@all_option
+def bus_dead_letter_requeue(
+    cli: GlobalOptions, *, ids: tuple[str, ...], group: str, channel: str, all: bool
+) -> None:
+    """Deliver dead letters again, each to the group that gave it up."""
+    selected = _select(cli.client, ids, group, channel, everything=all)
+    requeued = cli.client.bus.dead_letters.requeue(*selected) if selected else 0
+    print_changed(cli, "requeued", requeued, ids)
+
+
+@bus_dead_letter.command("purge")
+@ids_argument
+@_filters
+@all_option
+@yes_option
+def bus_dead_letter_purge(
+    cli: GlobalOptions, *, ids: tuple[str, ...], group: str, channel: str, all: bool, yes: bool
+) -> None:
+    """Delete dead letters of the bus for good."""
+    what = pluralize(len(set(ids)), "dead letter") if ids else "all matching dead letters"
+    confirm(f"Delete {what} for good?", yes=yes)
+    selected = _select(cli.client, ids, group, channel, everything=all)
+    deleted = cli.client.bus.dead_letters.purge(*selected) if selected else 0
+    print_changed(cli, "deleted", deleted, ids)
+
+
+def _select(
+    client: Client, ids: tuple[str, ...], group: str, channel: str, *, everything: bool
+) -> list[str]:
+    check_selection(ids, filtered=everything or bool(group or channel))
+    if ids:
+        return list(dict.fromkeys(ids))
+    letters = client.bus.dead_letters.list(group=group, channel=channel, limit=AT_ONCE_MAX)
+    return [letter.id for letter in letters]

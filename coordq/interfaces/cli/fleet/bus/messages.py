@@ -1,0 +1,196 @@
+"""`coordq bus`: messages between agents."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.fleet.bus.channels import (
+    bus_capacity,
+    bus_delivery,
+    bus_groups,
+    bus_list,
+    bus_show,
+)
+from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
+from coordq.interfaces.cli.fleet.bus.message_body import (
+    body_options,
+    read_body,
+    read_json,
+    read_lines,
+)
+from coordq.interfaces.cli.fleet.bus.sessions import session_command
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.views.table import print_json_line, print_text
+from coordq.interfaces.cli.views.text_format import format_time_of_day, one_line, value_text
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.model import Message
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq bus publish orders.created order_id=7 amount=2
+  coordq bus publish @ada --text "where are we?" --sender me
+  coordq bus publish '*' --body '["stop"]' --priority critical
+  coordq bus ask @ada --text "where are we?"
+  coordq bus tail 'orders.*' 'task.failed'
+"""
+BATCH_SIZE: Final = 500
+
+
+bus_command = CLIGroup("bus", help="Send and read messages between agents.", epilog=_EXAMPLES)
+
+
+_message_options = option_group(
+    option("--sender NAME", "Name of the sender.", default=""),
+    option("--kind KIND", "Kind of the message, for handlers.", default=""),
+    option("--priority", choices=("critical", "normal", "low")),
+    option("--expires", "Do not deliver it after this time.", type=DURATION),
+)
+
+
+@bus_command.command("publish", epilog=_EXAMPLES)
+@click.argument("channel")
+@body_options
+@_message_options
+@option("--correlation-id ID", "Id that links messages.", default="")
+@option("--file FILE", "Send a message for each line of JSON; - for stdin.")
+@option(
+    "--on-full",
+    "When the channel is full: wait, fail, or drop messages with low priority.",
+    choices=("wait", "reject", "shed"),
+    default="wait",
+)
+def bus_publish(
+    cli: GlobalOptions,
+    *,
+    channel: str,
+    pairs: tuple[str, ...],
+    body: str | None,
+    text: str | None,
+    file: str | None,
+    on_full: str,
+    **options: Any,
+) -> None:
+    """Publish a message, and print its id.
+
+    CHANNEL is a topic, @AGENT for the mailbox of an agent, or '*' for all mailboxes. KEY=VALUE
+    works as in `coordq enqueue`.
+    """
+    options = {key: value for key, value in options.items() if value}
+    has_body = bool(pairs) or body is not None or text is not None
+    if file is not None and has_body:
+        raise click.UsageError("--file cannot be combined with KEY=VALUE, --body or --text.")
+    content, envelope = read_body(pairs, body, text)
+    options |= envelope
+    bodies = _read_lines(file) if file is not None else [content]
+    ids: list[str] = []
+    unread = 0
+    for at in range(0, len(bodies), BATCH_SIZE):
+        items = [(channel, each) for each in bodies[at : at + BATCH_SIZE]]
+        for one in cli.client.bus.publish_many(items, on_full=on_full, **options):
+            ids.append(one.id)
+            unread += one.receivers == 0
+    cli.print({"ids": ids, "unread": unread}, *ids)
+    if unread:
+        text = f"coordq: {channel} has no consumers: {pluralize(unread, 'message')} dropped"
+        print_text(text, err=True)
+
+
+@bus_command.command("ask")
+@click.argument("recipient")
+@body_options
+@_message_options
+@option(
+    "--timeout",
+    "Wait for each part of the answer for this time at most.",
+    type=DURATION,
+    default="30s",
+)
+def bus_ask(
+    cli: GlobalOptions,
+    *,
+    recipient: str,
+    pairs: tuple[str, ...],
+    body: str | None,
+    text: str | None,
+    timeout: float,
+    **options: Any,
+) -> None:
+    """Send a message and print the answer.
+
+    RECIPIENT is @AGENT, or a topic with a consumer that answers.
+    """
+    options = {key: value for key, value in options.items() if value}
+    to = recipient[1:] if recipient.startswith("@") else f"topic:{recipient.removeprefix('topic:')}"
+    question, envelope = read_body(pairs, body, text)
+    options |= envelope
+    for part in cli.client.bus.ask_stream(to, question, timeout=timeout, **options):
+        if cli.json:
+            last = part.kind == "last"
+            print_json_line({"from": part.sender, "last": last, "body": part.body})
+        else:
+            print_text(*value_text(part.body).split("\n"))
+
+
+@bus_command.command("tail")
+@click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
+@option("--group NAME", "Read and acknowledge messages as this consumer group.")
+@option("--count -n N", "End after N messages.", type=click.IntRange(min=1))
+@option("--for", "End after this time without a message.", type=DURATION)
+def bus_tail(
+    cli: GlobalOptions,
+    *,
+    patterns: tuple[str, ...],
+    group: str | None,
+    count: int | None,
+    **options: Any,
+) -> None:
+    """Print messages as they arrive, until Ctrl-C.
+
+    PATTERN is a topic such as 'orders.*' or 'audit.**', or an event such as 'task.failed'. Other
+    consumers still get all messages, unless --group names their group.
+    """
+    if not patterns and group is None:
+        raise click.UsageError("Give topics, such as 'orders.*', or a --group.")
+    with cli.connect() as client, client.bus.subscribe(*patterns, group=group) as subscription:
+        if not cli.json:
+            print_text(f"reading {' '.join(patterns) or group}", err=True)
+        while count != 0 and (delivery := subscription.receive(options["for"])) is not None:
+            _print_message(cli, delivery.message)
+            delivery.ack()
+            count = None if count is None else count - 1
+
+
+def _print_message(cli: GlobalOptions, message: Message) -> None:
+    if cli.json:
+        print_json_line(message)
+        return
+    parts = [format_time_of_day(message.sent_ms) if message.sent_ms else "--:--:--"]
+    parts.append(message.channel)
+    if message.sender:
+        parts.append(f"from {message.sender}")
+    if message.kind not in {"message", "event"}:
+        parts.append(f"({message.kind})")
+    print_text(f"{'  '.join(parts)}  {one_line(value_text(message.body))}")
+
+
+def _read_lines(file: str) -> list[Any]:
+    lines = enumerate(read_lines(file), 1)
+    return [read_json(line, f"line {number}") for number, line in lines if line.strip()]
+
+
+for _command in (
+    bus_list,
+    bus_show,
+    bus_groups,
+    bus_capacity,
+    bus_delivery,
+    bus_dead_letter,
+    session_command,
+):
+    bus_command.add_command(_command)

@@ -1,0 +1,175 @@
+"""`coordq fleet up`, and the commands that control it: `scale`, `restart`, `drain` and `down`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLICommand, option, option_group
+from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import log_options
+from coordq.interfaces.cli.views.table import Column, Row, print_text
+
+if TYPE_CHECKING:
+    from coordq.fleet.spawner.fleet_file import FleetFile
+    from coordq.fleet.spawner.launch_spec import FleetSettings
+    from coordq.work.process.logs import Format
+
+FILE: Final = "fleet.toml"
+_EXAMPLES: Final = """\b
+A fleet file:
+  [groups.mail]
+  targets = ["./workers"]
+  queues = ["urgent:3", "mail"]
+  min = 1
+  max = 8
+"""
+_COLUMNS: Final = (Column("Group"), Column("Workers", right=True), Column("Queues", truncate=True))
+_control_options = option_group(
+    option("--name", "Name of the fleet, if several run.", default=""),
+    option("--timeout", "Wait for this time at most; the fleet continues.", type=DURATION),
+)
+
+
+@click.command("up", cls=CLICommand, epilog=_EXAMPLES)
+@click.argument("file", type=click.Path(path_type=Path), default=FILE)
+@option("--name", "Name of the fleet. Default: as in the file, or the host's name.", default="")
+@option("--check", "Only check the file.", is_flag=True)
+@consensus_option
+@log_options
+def up_command(cli: GlobalOptions, *, file: Path, check: bool, **options: Any) -> None:
+    """Run groups of workers, and restart those that crash.
+
+    FILE describes the groups; the default is fleet.toml. On SIGTERM, all workers finish their
+    running tasks and end.
+    """
+    from coordq.base import settings
+    from coordq.fleet.spawner.fleet_file import read_file
+    from coordq.fleet.spawner.spawner import check_targets, run_fleet
+
+    fleet = read_file(file, settings.environment())
+    fleet_settings = _settings(cli, fleet, file, **options)
+    check_targets(fleet, fleet_settings)
+    if check:
+        _print_groups(cli, fleet, fleet_settings)
+        return
+    raise click.exceptions.Exit(run_fleet(fleet, fleet_settings))
+
+
+def _settings(
+    cli: GlobalOptions,
+    fleet: FleetFile,
+    file: Path,
+    *,
+    name: str,
+    log_format: Format,
+    log_level: str,
+) -> FleetSettings:
+    """The settings of the fleet; options override the file."""
+    from coordq.fleet.spawner.fleet_file_fields import check_short_name
+    from coordq.fleet.spawner.launch_spec import FleetSettings
+    from coordq.fleet.spawner.spawner import host_name
+
+    return FleetSettings(
+        fleet=check_short_name("fleet", name) if name else fleet.name or host_name(),
+        folder=file.resolve().parent,
+        url=fleet.url if cli.url is None else cli.url,
+        namespace=cli.namespace or fleet.namespace,
+        log_format=log_format,
+        log_level=log_level,
+        consensus=export_consensus_url(cli, fleet.consensus),
+    )
+
+
+def _print_groups(cli: GlobalOptions, fleet: FleetFile, settings: FleetSettings) -> None:
+    """Print the groups that a valid file describes."""
+    from coordq.fleet.spawner.launch_spec import launch_specs
+
+    groups = [
+        {
+            "name": one.group,
+            "min": one.scaling_rule.min_workers if one.scaling_rule else one.size,
+            "max": one.scaling_rule.max_workers if one.scaling_rule else one.size,
+            "processes": one.processes,
+            "queues": list(one.queues),
+        }
+        for one in launch_specs(fleet, settings)
+    ]
+    if cli.json:
+        cli.print({"name": settings.fleet, "groups": groups}, "")
+    else:
+        cli.print_table(groups, _COLUMNS, _group_rows, empty="The file has no groups.")
+
+
+def _group_rows(groups: Iterable[dict[str, Any]]) -> Iterable[Row]:
+    for group in groups:
+        least, most = group["min"], group["max"]
+        size = str(least) if least == most else f"{least} to {most}"
+        yield group["name"], size, ", ".join(group["queues"]) or "-"
+
+
+@click.command("scale", cls=CLICommand)
+@click.argument("sizes", nargs=-1, required=True, metavar="GROUP=N...")
+@_control_options
+def scale_command(cli: GlobalOptions, *, sizes: tuple[str, ...], **fleet: Any) -> None:
+    """Set the number of workers in a group.
+
+    Workers that are no longer needed finish their running tasks.
+    """
+    wanted: dict[str, int] = {}
+    for pair in sizes:
+        group, equals, number = pair.partition("=")
+        if not (group and equals and number.isascii() and number.isdecimal()):
+            raise click.UsageError(f"{pair!r} is not of the form group=number, such as mail=4.")
+        if group in wanted:
+            raise click.UsageError(f"The size of {group!r} is given twice.")
+        wanted[group] = int(number[:9])
+    _send(cli, {"do": "scale", "sizes": wanted}, **fleet)
+
+
+@click.command("restart", cls=CLICommand)
+@click.argument("group", default="")
+@option("--rolling", "Restart one after another, each when the last one is ready.", is_flag=True)
+@_control_options
+def restart_command(cli: GlobalOptions, *, group: str, rolling: bool, **fleet: Any) -> None:
+    """Restart the workers of one or all groups.
+
+    They finish their running tasks first.
+    """
+    _send(cli, {"do": "restart", "group": group, "rolling": rolling}, **fleet)
+
+
+@click.command("drain", cls=CLICommand)
+@click.argument("group", default="")
+@_control_options
+def drain_command(cli: GlobalOptions, *, group: str, **fleet: Any) -> None:
+    """End the workers of one or all groups after their tasks.
+
+    They are not started again until `coordq fleet scale`.
+    """
+    _send(cli, {"do": "drain", "group": group}, **fleet)
+
+
+@click.command("down", cls=CLICommand)
+@_control_options
+def down_command(cli: GlobalOptions, **fleet: Any) -> None:
+    """End a fleet after its running tasks."""
+    _send(cli, {"do": "down"}, **fleet)
+
+
+def _send(cli: GlobalOptions, command: dict[str, Any], *, name: str, timeout: float | None) -> None:
+    from coordq.interfaces.cli.fleet.spawner_requests import send_fleet_command
+
+    def print_progress(text: str) -> None:
+        if not cli.json:
+            print_text(text, err=True)
+
+    fleet, text = send_fleet_command(
+        cli.client.engine, command, fleet=name, timeout_s=timeout, on_progress=print_progress
+    )
+    cli.print({"fleet": fleet, "command": command["do"], "result": text}, f"fleet {fleet}: {text}")

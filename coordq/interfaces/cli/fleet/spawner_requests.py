@@ -1,0 +1,108 @@
+"""Sends commands to the process of `coordq fleet up`, and waits for their results."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Any, Final
+
+from coordq import errors
+from coordq.base.clock import monotonic
+from coordq.base.json_fields import read_json
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError, NotFound, WaitTimeout
+from coordq.fleet.supervisor.spawner_registry import list_spawners, send_spawner_command
+from coordq.work.worker.remote_commands import reply_inbox_name
+
+BLOCK_S: Final = 2.0
+"""After this time without a reply, we check whether the fleet still runs."""
+
+
+def send_fleet_command(
+    engine: Engine,
+    command: dict[str, Any],
+    *,
+    fleet: str,
+    timeout_s: float | None,
+    on_progress: Callable[[str], None],
+) -> tuple[str, str]:
+    """Send a command, and return the name of the fleet and the result.
+
+    fleet: may be empty if only one runs. on_progress: called with each message before the result.
+    Raises NotFound (fleet-not-found), WaitTimeout, or the error of the command.
+    """
+    name = _fleet_name(engine, fleet)
+    command_id = secrets.token_hex(8)
+    if not engine.run(send_spawner_command(name, {**command, "id": command_id})):
+        raise _fleet_ended(name)
+    deadline = None if timeout_s is None else monotonic() + timeout_s
+    key = keys.inbox(keys.root(engine.namespace, 0), reply_inbox_name(command_id))
+    while True:
+        answer = _next_answer(engine, key, deadline)
+        if answer is None:
+            _check_running(engine, name)
+            if deadline is not None and monotonic() >= deadline:
+                raise WaitTimeout(
+                    f"The fleet {name!r} has not finished the command after {timeout_s:g} s; it "
+                    "continues. See its state with coordq fleet status.",
+                    fleet=name,
+                )
+        elif answer.get("say") == "progress":
+            on_progress(str(answer["text"]))
+        elif answer.get("say") == "done":
+            return name, str(answer["text"])
+        else:
+            raise _error(answer)
+
+
+def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, Any] | None:
+    """The next answer of the fleet; None when none has come within BLOCK_S."""
+    block_s = BLOCK_S if deadline is None else min(BLOCK_S, max(0.01, deadline - monotonic()))
+    reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
+    if reply is None:
+        return None
+    answer = read_json(reply[1])
+    assert isinstance(answer, dict), "only the fleet knows the random name of this key"
+    return answer
+
+
+def _fleet_name(engine: Engine, fleet: str) -> str:
+    """The name of the fleet to control. Raises NotFound (fleet-not-found)."""
+    names = [str(facts["name"]) for facts in engine.run(list_spawners()) if facts.get("name")]
+    if not names:
+        raise NotFound(
+            "No fleet runs in this namespace: start one with coordq fleet up.",
+            code="fleet-not-found",
+        )
+    if fleet and fleet not in names:
+        raise NotFound(
+            f"No fleet {fleet!r} runs; there are: {', '.join(names)}.",
+            code="fleet-not-found",
+            fleets=names,
+        )
+    if not fleet and len(names) > 1:
+        raise NotFound(
+            f"Several fleets run: {', '.join(names)}. Select one with --name.",
+            code="fleet-not-found",
+            fleets=names,
+        )
+    return fleet or names[0]
+
+
+def _check_running(engine: Engine, name: str) -> None:
+    if all(facts.get("name") != name for facts in engine.run(list_spawners())):
+        raise _fleet_ended(name)
+
+
+def _fleet_ended(name: str) -> NotFound:
+    return NotFound(
+        f"The fleet {name!r} ended before it answered; its workers finish their running tasks.",
+        code="fleet-not-found",
+        fleet=name,
+    )
+
+
+def _error(answer: dict[str, Any]) -> CoordqError:
+    """The error that the fleet answered."""
+    return errors.from_code(str(answer.get("code", CoordqError.code)), str(answer.get("message")))

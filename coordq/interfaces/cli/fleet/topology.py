@@ -1,0 +1,172 @@
+"""`coordq fleet topology`: which agents may talk to each other."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.consensus_option import consensus_option
+from coordq.interfaces.cli.errors import PartialFailure
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import PAIR
+from coordq.interfaces.cli.shared_options import reason_option, user_name
+from coordq.interfaces.cli.views.table import print_fields, print_json, print_text
+from coordq.interfaces.cli.views.topology import (
+    diff_fields,
+    metrics_fields,
+    print_drawing,
+    version_fields,
+)
+
+if TYPE_CHECKING:
+    from coordq.fleet.topology.calls import TopologyVersion
+    from coordq.fleet.topology.diff import TopologyDiff
+    from coordq.fleet.topology.model import Topology
+
+KINDS: Final = ("mesh", "star", "ring", "tree", "groups", "graph", "auto")
+_EXAMPLES: Final = """\b
+Examples:
+  coordq fleet topology set star planner critic writer      # planner is the hub
+  coordq fleet topology set tree --fanout 3                 # all agents that are online
+  coordq fleet topology set graph --link ask=plan --link plan=write --one-way --acyclic
+  coordq fleet topology set auto                            # changes with the fleet
+  coordq fleet topology set ring --dry-run                  # show what would change
+"""
+_PLURALS: Final = {"report": "reports", "group": "groups", "link": "links"}
+"""Repeatable options, and the arguments for all their values."""
+_expected_option = option("--expected-version VERSION", "Fail if VERSION is not current.", type=int)
+
+
+topology_command = CLIGroup(
+    "topology", help="Set which agents may talk to each other.", epilog=_EXAMPLES
+)
+
+
+def _parse(
+    *, kind: str | None, members: tuple[str, ...], file: Path | None, **options: Any
+) -> tuple[str | Topology, tuple[str, ...] | None, dict[str, Any]]:
+    """The arguments for `client.topology.set`.
+
+    Raises UsageError or InvalidInput (invalid-topology).
+    """
+    given = {
+        _PLURALS.get(name, name): value
+        for name, value in options.items()
+        if value not in (None, (), False)
+    }
+    if file is not None:
+        if kind or given:
+            raise click.UsageError("--file cannot be combined with other options.")
+        return _read(file), None, {}
+    if kind is None:
+        raise click.UsageError(f"Give the kind of topology ({', '.join(KINDS)}), or --file.")
+    if "groups" in given:
+        given["groups"] = [text.split(",") for text in given["groups"]]
+    return kind, members or None, given
+
+
+def _read(file: Path) -> Topology:
+    from coordq.base.file_reader import as_text, parse, read_text
+    from coordq.fleet.topology.model import invalid_topology, read_topology
+
+    try:
+        fields = parse(read_text(file), ".yaml")  # or JSON, whatever its name is
+    except ValueError as error:
+        raise invalid_topology("form", f"{file}: {error}.") from error
+    if isinstance(fields, dict) and {"version", "topology"} <= set(fields):
+        fields = fields["topology"]  # from `coordq fleet topology show --json`
+    return read_topology(as_text(fields, except_keys={"one_way", "acyclic", "degree_max", "adapt"}))
+
+
+@topology_command.command("set")
+@click.argument("kind", type=click.Choice(KINDS), required=False)
+@click.argument("members", nargs=-1, metavar="[AGENT]...")
+@option(
+    "--file -f",
+    "Read a JSON or YAML file, as printed by `show --json`. It can hold every setting.",
+    type=click.Path(path_type=Path),
+)
+@option("--hub AGENT", "star: the hub. Default: the first agent.")
+@option("--fanout N", "tree: agents below each one. Default: 4.", type=int)
+@option("--report AGENT=LEAD", "tree, graph: AGENT reports to LEAD.", multiple=True, type=PAIR)
+@option("--group A,B,...", "groups: a group, its lead first.", multiple=True)
+@option("--group-size N", "groups: agents in each group. Default: 8.", type=int)
+@option("--link A=B", "graph: A and B can talk.", multiple=True, type=PAIR)
+@option("--one-way", "graph: only A can send to B.", is_flag=True)
+@option("--acyclic", "graph: refuse cycles.", is_flag=True)
+@option(
+    "--non-members",
+    "Whether agents outside the topology can talk. Default: refuse.",
+    choices=("refuse", "allow"),
+)
+@option("--dry-run", "Only check it, and show what would change.", is_flag=True)
+@_expected_option
+@reason_option
+@consensus_option
+def topology_set(
+    cli: GlobalOptions, *, expected_version: int | None, reason: str, dry_run: bool, **options: Any
+) -> None:
+    """Set the topology.
+
+    The members are the named agents, or all agents that are online. With --dry-run, the exit code
+    is 1 if the topology is invalid.
+    """
+    topology, names, arguments = _parse(**options)
+    if dry_run:
+        _print_diff(cli, cli.client.topology.plan(topology, names, **arguments))
+        return
+    version = cli.client.topology.set(
+        topology,
+        names,
+        expected_version=expected_version,
+        by=user_name(),
+        reason=reason,
+        **arguments,
+    )
+    _print_version(cli, version)
+
+
+def _print_diff(cli: GlobalOptions, diff: TopologyDiff) -> None:
+    """Print the changes, and the distances and single points of failure of a valid topology."""
+    from coordq.fleet.topology.metrics import measure
+
+    metrics = None if diff.problems or diff.planned is None else measure(diff.planned)
+    if cli.json:
+        print_json({**diff.to_json(), "metrics": metrics})
+    else:
+        print_fields([*diff_fields(diff), *(metrics_fields(metrics) if metrics else [])])
+    if diff.problems:
+        raise PartialFailure(1)
+
+
+@topology_command.command("show")
+def topology_show(cli: GlobalOptions) -> None:
+    """Draw the current topology."""
+    shown = cli.client.topology.get()
+    if cli.json:
+        print_json(shown)
+        return
+    print_fields(version_fields(shown))
+    if shown.topology is not None:
+        print_text("")
+        print_drawing(shown.topology)
+
+
+@topology_command.command("clear")
+@_expected_option
+@reason_option
+@consensus_option
+def topology_clear(cli: GlobalOptions, *, expected_version: int | None, reason: str) -> None:
+    """Remove the topology: all agents may talk to each other."""
+    version = cli.client.topology.clear(
+        expected_version=expected_version, by=user_name(), reason=reason
+    )
+    _print_version(cli, version)
+
+
+def _print_version(cli: GlobalOptions, version: TopologyVersion) -> None:
+    text = "none" if version.topology is None else version.topology.describe()
+    cli.print(version, f"topology version {version.version}: {text}")

@@ -1,0 +1,1 @@
+"""Commands and options for RQ's jobs."""

@@ -1,1 +1,0 @@
-"""Commands for shared plans and memory."""

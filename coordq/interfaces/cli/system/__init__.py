@@ -1,1 +1,0 @@
-"""Tools: projects, demos, checks of the installation."""

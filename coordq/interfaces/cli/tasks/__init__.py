@@ -1,1 +1,0 @@
-"""Commands for tasks, flows, schedules, queues and limits."""

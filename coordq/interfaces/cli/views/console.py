@@ -1,0 +1,29 @@
+"""Wraps rich's Console and Text, so that markup and control characters are shown literally."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
+from rich.text import Text
+
+from coordq.base.terminal import printable
+
+
+class EscapingConsole(Console):
+    """A console that reads no markup or emoji codes, and escapes control characters."""
+
+    def __init__(self, *, stderr: bool = False) -> None:
+        super().__init__(stderr=stderr, markup=False, emoji=False, highlight=False)
+
+    def render(
+        self, renderable: RenderableType, options: ConsoleOptions | None = None
+    ) -> Iterable[Segment]:
+        for one in super().render(renderable, options):
+            yield one if one.control else Segment(printable(one.text, keep="\n"), one.style)
+
+
+def styled(text: str = "", style: str = "") -> Text:
+    """A text of one line in a style; `+` joins several."""
+    return Text.assemble((printable(text), style))

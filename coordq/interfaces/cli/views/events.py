@@ -1,0 +1,177 @@
+"""Turns events into sentences that people understand without a manual."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.views.text_format import one_line
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.events.model import Event
+
+FENCE_AND_WORKER: Final = re.compile(r"(\d+) (\S+)\Z")
+STYLES: Final = {
+    "succeeded": "green",
+    "failed": "red",
+    "cancelled": "dim",
+    "running": "cyan",
+    "scheduled": "yellow",
+    "retrying": "yellow",
+    "crashed": "bold red",
+    "lease-expired": "bold red",
+    "stale-outcome": "bold red",
+    "worker-stalled": "bold red",
+    "leader-elected": "bold green",
+    "leader-resigned": "yellow",
+    "worker-joined": "green",
+    "worker-left": "dim",
+    "worker-suspect": "yellow",
+    "worker-cut-off": "red",
+    "worker-healthy": "green",
+    "worker-flapping": "yellow",
+    "worker-dead": "bold red",
+    "worker-rejoined": "green",
+    "partition-detected": "bold red",
+    "redis-outage": "bold red",
+    "leader-isolated": "bold red",
+    "partition-healed": "bold green",
+    "read-only": "bold yellow",
+    "writable": "bold green",
+    "worker-forgotten": "yellow",
+    "repaired": "bold magenta",
+    "schedule-fired": "cyan",
+    "schedule-skipped": "cyan",
+    "skipped": "yellow",
+    "waiting": "dim",
+    "unblocked": "cyan",
+    "suspended": "yellow",
+    "resumed": "cyan",
+    "approved": "green",
+    "rejected": "red",
+    "waiting-for-limit": "yellow",
+    "limit-slots-released": "yellow",
+    "flow-started": "cyan",
+    "flow-tasks-added": "cyan",
+    "flow-ended": "bold green",
+    "flow-retried": "yellow",
+    "flow-stuck": "bold red",
+    "building": "dim",
+    "topology-changed": "bold cyan",
+    "breaker-opened": "bold red",
+    "breaker-half-open": "yellow",
+    "breaker-closed": "bold green",
+    "process-started": "green",
+    "process-exited": "yellow",
+    "group-scaled": "cyan",
+    "restart-limit-reached": "bold red",
+}
+"""Colours by state or kind of event."""
+
+
+def sentence(event: Event) -> str:
+    """An event as a sentence about its subject."""
+    describe = _SENTENCES.get(event.kind)
+    return one_line(describe(event) if describe is not None else event.detail)
+
+
+def _ready(event: Event) -> str:
+    return "enqueued, and ready" if event.version == 1 else "due: ready"
+
+
+def _by_worker(event: Event, text: str) -> str:
+    """A run without an outcome. The detail of the event names the old fence and the worker."""
+    found = FENCE_AND_WORKER.match(event.detail)
+    return text.format(worker=found[2] if found else event.detail or "its worker")
+
+
+def _after_delay(event: Event, text: str) -> str:
+    delay = event.detail
+    return f"{text} in {format_duration(float(delay))}" if delay.isdecimal() else text
+
+
+def _with_detail(event: Event, text: str) -> str:
+    return f"{text}: {event.detail}" if event.detail else text
+
+
+def _failed(event: Event) -> str:
+    return _with_detail(event, "failed for good, now a dead letter")
+
+
+def _released(event: Event) -> str:
+    if not event.detail:
+        return "released by its worker, the attempt does not count: ready"
+    return _by_worker(event, "released by {worker}, the attempt does not count: ready")
+
+
+def _lease_expired(event: Event) -> str:
+    return _by_worker(event, "taken back from {worker}, whose lease expired: ready")
+
+
+def _crashed(event: Event) -> str:
+    return _by_worker(event, "{worker} crashed while running it: ready, one more crash counted")
+
+
+def _stale_outcome(event: Event) -> str:
+    return f"refused a late outcome with the old fence {event.detail or '?'}"
+
+
+def _skipped(event: Event) -> str:
+    """A skipped task; for a skipped run of a schedule, the detail is the sentence."""
+    return "skipped: it will not run" if event.detail in {"", "skipped"} else event.detail
+
+
+def _started(event: Event) -> str:
+    size = int(event.detail) if event.detail.isdecimal() else 0
+    return f"a flow of {pluralize(size, 'task')} has started" if size else "a flow has started"
+
+
+def _suspended(event: Event) -> str:
+    kind, _, name = event.detail.partition(" ")
+    reasons = {
+        "tasks": "other tasks",
+        "approval": "an approval",
+        "signal": f"the signal {name!r}",
+        "time": "its time",
+    }
+    return f"waits for {reasons.get(kind, event.detail or 'something')}, without using a slot"
+
+
+_SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
+    "ready": _ready,
+    "scheduled": lambda _: "enqueued for later",
+    "running": lambda event: f"runs on {event.detail or 'a worker'}",
+    "succeeded": lambda event: _with_detail(event, "done"),
+    "failed": _failed,
+    "cancelled": lambda event: _with_detail(event, "cancelled"),
+    "cancelling": lambda event: _with_detail(event, "cancellation requested from its worker"),
+    "retrying": lambda event: _after_delay(event, "failed, retried"),
+    "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
+    "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
+    "released": _released,
+    "crashed": _crashed,
+    "lease-expired": _lease_expired,
+    "requeued": lambda _: "made ready again, with all its attempts",
+    "stale-outcome": _stale_outcome,
+    "waiting": lambda _: "waits for the tasks that it depends on",
+    "unblocked": lambda _: "the tasks that it depends on have ended",
+    "skipped": _skipped,
+    "suspended": _suspended,
+    "resumed": lambda _: "no longer waits: ready",
+    "approved": lambda event: f"approved by {event.detail or 'somebody'}",
+    "rejected": lambda event: f"rejected by {event.detail or 'somebody'}",
+    "waiting-for-limit": lambda event: f"waits for the limit {event.detail}",
+    "limit-slots-released": lambda _: (
+        "not restarted in time: other tasks can use its slots of limits"
+    ),
+    "flow-started": _started,
+    "flow-tasks-added": lambda event: _with_detail(event, "tasks were added"),
+    "flow-ended": lambda event: f"the flow has ended: {event.detail}",
+    "flow-retried": lambda _: "the flow runs again, except for the steps that succeeded",
+    "flow-stuck": lambda event: f"the flow is stuck: {event.detail}",
+    "worker-stalled": lambda event: _with_detail(event, "its event loop is blocked"),
+}
+"""Other kinds of events, from leaders and spawners, have a sentence as their detail."""

@@ -1,0 +1,111 @@
+"""Fields and the table of workers for `coordq fleet status`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.untrusted_data import has_shape
+from coordq.interfaces.cli.views.rates import WORST_FIRST, health_text
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.tasks import HEALTH_STYLES
+from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
+
+if TYPE_CHECKING:
+    from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerStatus
+
+FLEET_COLUMNS: Final = (
+    Column("Worker"),
+    Column("Zone", drop=1),
+    Column("Health"),
+    Column("Silent", right=True),
+    Column("Phi", right=True, drop=3),
+    Column("Heartbeat", right=True, drop=4),
+    Column("Incarnation", right=True, drop=2),
+)
+
+
+def fleet_fields(status: FleetStatus) -> Fields:
+    """Everything about a fleet except its workers."""
+    quorum = status.quorum
+    fields: Fields = [
+        ("leader", _leader(status)),
+        ("supervisors", ", ".join(one.name for one in status.supervisors) or "none"),
+        ("election", status.election_mode),
+        ("known", format_number(quorum.known) + (" (expected)" if quorum.expected else "")),
+        ("reachable", _reachable(status)),
+        ("quorum", format_number(quorum.quorum)),
+        ("mode", _mode(status)),
+    ]
+    fields += [(f"zone {zone}", health_text(counts)) for zone, counts in status.zones.items()]
+    for partition in status.partitions:
+        since = format_age(partition.since_ms, status.now_ms)
+        text = f"{len(partition.missing)} unreachable for {since}, {len(partition.returned)} back"
+        fields.append((f"partition {partition.zone}", Cell(text, "bold red")))
+    return fields + [(f"fleet {one.get('name', '?')}", _groups(one)) for one in status.groups]
+
+
+def _leader(status: FleetStatus) -> Cell:
+    leader = status.leader
+    if leader is None and status.consensus and status.supervisors:
+        return Cell(
+            "no leader: the consensus store has elected none; see `coordq doctor`", "yellow"
+        )
+    if leader is None:
+        return Cell("no leader: workers recover by themselves; start `coordq supervisor`", "yellow")
+    since, lease = format_age(leader.since_ms, status.now_ms), format_duration(leader.lease_left_ms)
+    return Cell(f"{leader.name}, epoch {leader.epoch}, for {since}, lease {lease} left")
+
+
+def _reachable(status: FleetStatus) -> Cell:
+    reachable = format_number(status.quorum.reachable)
+    return (
+        Cell(f"{reachable}: a minority", "bold red") if status.quorum.minority else Cell(reachable)
+    )
+
+
+def _mode(status: FleetStatus) -> Cell:
+    mode = status.read_only
+    if mode is None:
+        return Cell(
+            f"writable{' (forced by an operator)' if status.kept_writable else ''}", "green"
+        )
+    by = mode.role
+    reason = f": {mode.reason}" if mode.reason else ""
+    since = format_age(mode.since_ms, status.now_ms)
+    return Cell(one_line(f"read-only for {since} by {by}, {mode.who}{reason}"), "bold red")
+
+
+def _groups(fleet: dict[str, Any]) -> str:
+    """Groups of `coordq fleet up`: `mail 3 of 3 running, crawl 1 of 2 running (drained)`."""
+    groups = fleet["groups"] if isinstance(fleet.get("groups"), list) else []
+    return one_line(", ".join(_group(one) for one in groups if isinstance(one, dict))) or "-"
+
+
+def _group(group: dict[str, Any]) -> str:
+    workers = group["workers"] if has_shape(group.get("workers"), [dict]) else []
+    running = sum(bool(one.get("pid")) for one in workers)
+    state = group.get("state", "running")
+    note = "" if state == "running" else f" ({state})"
+    return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"
+
+
+def fleet_rows(status: FleetStatus) -> list[Row]:
+    """One row for each worker, the least healthy first."""
+    ordered = sorted(
+        status.workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
+    )
+    return [_row(worker) for worker in ordered]
+
+
+def _row(worker: WorkerStatus) -> Row:
+    health = worker.health.value
+    return (
+        worker.name,
+        one_line(worker.zone),
+        Cell(health, HEALTH_STYLES[health]),
+        format_duration(worker.silence_ms),
+        f"{worker.phi:.1f}",
+        format_duration(worker.beat_ms),
+        str(worker.incarnation),
+    )

@@ -1,0 +1,149 @@
+"""Live views for terminals, redrawn every second."""
+
+from __future__ import annotations
+
+import select
+import sys
+import termios
+import tty
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from math import ceil
+from threading import Event as Pause
+from typing import TYPE_CHECKING, Final
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.text import Text
+
+from coordq.base.clock import monotonic
+from coordq.integrations.rq.views._sync.listing import add_backlog, name_jobs
+from coordq.interfaces.cli.views.console import EscapingConsole, styled
+from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
+from coordq.interfaces.cli.views.table import on_terminal, print_table, table
+from coordq.interfaces.cli.views.tasks import (
+    QUEUE_COLUMNS,
+    TASK_COLUMNS,
+    WORKER_COLUMNS,
+    queue_rows,
+    summary_line,
+    task_rows,
+    worker_rows,
+)
+from coordq.interfaces.cli.views.text_format import format_number
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.tasks.model import Task
+    from coordq.work.tasks.queues.calls import NamespaceStats
+
+_BARS: Final = " ▁▂▃▄▅▆▇█"
+_ASCII_BARS: Final = " .:-=+*#%"
+HISTORY: Final = 60
+"""Values that the sparkline shows."""
+QUIT_KEYS: Final = frozenset({"q", "Q", "\x03", "\x04"})
+DEAD_LETTERS_SHOWN: Final = 5
+
+
+class TerminalDashboard:
+    """Shows the fleet, queues, workers, throughput and the last dead letters of a namespace."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._rates: deque[float] = deque(maxlen=HISTORY)
+        self._last: tuple[float, int] | None = None
+
+    def draw(self, *, title: str = "") -> RenderableType:
+        """The view as it is now."""
+        engine = self._client.engine
+        stats = add_backlog(engine, self._client.stats())
+        fleet = self._client.fleet.status()
+        dead = (
+            self._client.dead_letters.list(limit=DEAD_LETTERS_SHOWN) if stats.dead_letters else []
+        )
+        dead = name_jobs(engine, dead) if engine.address.kind != "cluster" else dead
+        self._measure(stats)
+        parts: list[RenderableType] = [
+            styled(title or f"coordq {self._client.namespace}", style="bold"),
+            *(styled(line.text, style=line.style) for line in fleet_lines(fleet)),
+            styled(summary_line(stats)),
+            self._throughput(),
+        ]
+        if stats.queues:
+            parts += [styled(), table(QUEUE_COLUMNS, queue_rows(stats.queues))]
+        if stats.workers:
+            rows = worker_rows(stats.workers, worker_notes(fleet))
+            parts += [styled(), table(WORKER_COLUMNS, rows)]
+        if dead:
+            parts += [
+                styled(),
+                styled("Last dead letters", style="bold"),
+                table(TASK_COLUMNS, task_rows(dead)),
+            ]
+        return Group(*parts)
+
+    def _measure(self, stats: NamespaceStats) -> None:
+        now = monotonic()
+        ended = sum(queue.succeeded + queue.failed + queue.cancelled for queue in stats.queues)
+        if self._last is not None and now > self._last[0]:
+            self._rates.append(max(0, ended - self._last[1]) / (now - self._last[0]))
+        self._last = now, ended
+
+    def _throughput(self) -> Text:
+        if not self._rates:
+            return styled("ended: -", style="dim")
+        ascii_only = (sys.stdout.encoding or "").lower() not in {"utf-8", "utf8"}
+        bars = sparkline(self._rates, ascii_only=ascii_only)
+        return styled(f"ended: {format_number(self._rates[-1])}/s ") + styled(bars, style="green")
+
+
+def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
+    """Numbers as a row of bars; the highest number has full height."""
+    bars, top = (_ASCII_BARS if ascii_only else _BARS), max(numbers, default=0)
+    steps = len(bars) - 1
+    return "".join(bars[ceil(number / top * steps) if top else 0] for number in numbers)
+
+
+def console() -> Console:
+    """The console for live views."""
+    return EscapingConsole()
+
+
+@contextmanager
+def keys_pressed() -> Iterator[Callable[[float], str]]:
+    """A function that waits some seconds for a key and returns it; "" when none was pressed."""
+    if not sys.stdin.isatty():
+        pause = Pause()
+        yield lambda seconds: "q" if pause.wait(seconds) else ""
+        return
+    descriptor = sys.stdin.fileno()
+    before = termios.tcgetattr(descriptor)
+    tty.setcbreak(descriptor)
+
+    def wait(seconds: float) -> str:
+        ready, _, _ = select.select([descriptor], [], [], seconds)
+        return sys.stdin.read(1) if ready else ""
+
+    try:
+        yield wait
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+
+
+def watch(draw: Callable[[], RenderableType], *, every_s: float, screen: bool = True) -> None:
+    """Redraw a view until somebody presses q or Ctrl-C."""
+    with (
+        keys_pressed() as key,
+        Live(draw(), console=console(), screen=screen, auto_refresh=False) as live,
+    ):
+        while key(every_s) not in QUIT_KEYS:
+            live.update(draw(), refresh=True)
+
+
+def watch_tasks(get_tasks: Callable[[], list[Task]], *, every_s: float = 1.0) -> None:
+    """Show a live table of tasks; print it once without a terminal."""
+    if not on_terminal():
+        print_table(TASK_COLUMNS, task_rows(get_tasks()))
+        return
+    watch(lambda: table(TASK_COLUMNS, task_rows(get_tasks())), every_s=every_s)

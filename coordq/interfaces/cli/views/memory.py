@@ -1,0 +1,62 @@
+"""Shows entries of the memory, and counts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.interfaces.cli.views.table import Column, Fields, Row, print_block, print_fields
+from coordq.interfaces.cli.views.text_format import format_age, format_time, one_line, value_text
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory.model import MemoryEntry
+
+COLUMNS: Final = (
+    Column("ID"),
+    Column("Type", drop=1),
+    Column("Tier", drop=2),
+    Column("Age", right=True, drop=3),
+    Column("Content"),
+)
+
+
+def entry_rows(entries: Iterable[MemoryEntry]) -> Iterator[Row]:
+    """One row of `COLUMNS` for each entry."""
+    for entry in entries:
+        age = format_age(entry.created_us // 1000)
+        yield entry.id, entry.type, entry.tier, age, one_line(entry.content)
+
+
+def print_entry(entry: MemoryEntry, explanation: str) -> None:
+    """Print all fields of an entry that have a value. explanation: why it is in its tier."""
+    fields = {
+        "id": entry.id,
+        "type": entry.type,
+        "importance": f"{entry.importance:g}",
+        "tags": ", ".join(entry.tags),
+        "scope": entry.scope,
+        "namespace": entry.namespace,
+        "author": entry.author,
+        "created": format_time(entry.created_us // 1000),
+        "times added": f"{entry.count:,}",
+        "times found": f"{entry.uses:,}",
+        "expires": format_time(entry.expires_ms) if entry.expires_ms else "",
+        "superseded by": entry.superseded_by,
+        "tier": entry.tier,
+        "why": explanation,
+    }
+    print_fields((name, value) for name, value in fields.items() if value)
+    print_block("content", value_text(entry.content))
+    if entry.data:
+        print_block("data", value_text(entry.data))
+
+
+def stats_fields(stats: Mapping[str, Any]) -> Fields:
+    """The JSON form of the statistics as named values."""
+    return [(name.replace("_", " "), _stats_value(value) or "-") for name, value in stats.items()]
+
+
+def _stats_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ", ".join(f"{name} {count:,}" for name, count in sorted(value.items()))
+    return f"{value:,}" if isinstance(value, int) else str(value)

@@ -1,0 +1,117 @@
+"""Lines above live views: the leader, health of the workers, throughput and load."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.interfaces.cli.views.table import Cell
+from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
+
+if TYPE_CHECKING:
+    from coordq.fleet.supervisor.membership.status import FleetStatus
+
+NO_SUPERVISOR: Final = (
+    "no supervisor runs, so rates are not measured; tasks run all the same. "
+    "Start one: `coordq supervisor`"
+)
+WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
+
+
+def fleet_lines(status: FleetStatus) -> list[Cell]:
+    """The fleet in a few lines, the rates last."""
+    lines = [_leader_line(status)]
+    if status.read_only is not None:
+        reason = f": {status.read_only.reason}" if status.read_only.reason else ""
+        text = f"READ-ONLY by {status.read_only.who}{reason}; no task is enqueued or started"
+        lines.append(Cell(one_line(text), "bold red"))
+    if status.workers:
+        lines.append(_health_line(status))
+    return lines + [Cell(line) for line in rate_lines(status.rates)]
+
+
+def _leader_line(status: FleetStatus) -> Cell:
+    leader = status.leader
+    if leader is None:
+        return Cell(NO_SUPERVISOR, "yellow")
+    standby = sum(one.name != leader.name for one in status.supervisors)
+    more = f"; {format_number(standby)} on standby" if standby else ""
+    since = format_age(leader.since_ms, status.now_ms)
+    return Cell(f"leader: {leader.name} for {since}, epoch {leader.epoch}{more}")
+
+
+def _health_line(status: FleetStatus) -> Cell:
+    """`4 healthy, 1 dead (zone a: 3 healthy; zone b: 1 dead, 1 healthy)`."""
+    totals: Counter[str] = Counter()
+    for counts in status.zones.values():
+        totals.update(counts)
+    each = "; ".join(f"zone {zone}: {health_text(counts)}" for zone, counts in status.zones.items())
+    failed = totals.keys() & {"partitioned", "dead", "cut-off"}
+    doubtful = totals.keys() & {"suspect", "flapping"}
+    style = "bold red" if failed else "yellow" if doubtful else ""
+    return Cell(one_line(f"workers: {health_text(totals)} ({each})"), style)
+
+
+def health_text(counts: Mapping[str, int]) -> str:
+    """How many workers are in which health, the worst first: `1 dead, 3 healthy`."""
+    return ", ".join(f"{counts[health]} {health}" for health in WORST_FIRST if health in counts)
+
+
+def rate_lines(rates: Mapping[str, Any]) -> list[str]:
+    """What the leader measured over the last minute; empty without a leader."""
+    if not rates:
+        return []
+    names = ("enqueued", "ended", "failed", "retried")
+    moved = ", ".join(f"{rate_text(_number(rates, f'{name}_s'))} {name}" for name in names)
+    busy, slots = (format_number(_number(rates, name)) for name in ("busy", "slots"))
+    worked, overhead = (
+        percent_text(rates.get(f"{name}_percent")) for name in ("worked", "overhead")
+    )
+    return [
+        f"last minute: {moved}, {rate_text(_number(rates, 'reclaimed_s'))} leases expired",
+        f"{busy} of {slots} slots busy, {worked} at work, overhead {overhead}",
+        f"wait {_percentiles(rates.get('wait_ms'))}; run {_percentiles(rates.get('run_ms'))}",
+    ]
+
+
+def _number(rates: Mapping[str, Any], name: str) -> float:
+    value = rates.get(name)
+    return value if isinstance(value, int | float) else 0
+
+
+def rate_text(per_second: float) -> str:
+    """A rate: `12/s`, `0.4/s`."""
+    short = per_second >= 10 or not per_second  # noqa: PLR2004 - two digits
+    return f"{format_number(per_second) if short else f'{per_second:.2g}'}/s"
+
+
+def percent_text(value: Any) -> str:
+    """A percentage; "-" when it is unknown."""
+    return f"{value:.1f} %" if isinstance(value, int | float) else "-"
+
+
+def duration_text(ms: Any) -> str:
+    """A duration; "-" when it is unknown."""
+    return format_duration(ms) if isinstance(ms, int | float) else "-"
+
+
+def _percentiles(times: Any) -> str:
+    """Percentiles: `p50 2ms p95 10ms p99 40ms`."""
+    known = times if isinstance(times, dict) else {}
+    return " ".join(f"{name} {duration_text(known.get(name))}" for name in ("p50", "p95", "p99"))
+
+
+def worker_notes(status: FleetStatus) -> dict[str, tuple[str, str]]:
+    """Health and overhead by worker, as far as they are known."""
+    measured = status.rates.get("workers")
+    each = measured if isinstance(measured, dict) else {}
+    return {
+        worker.name: (worker.health.value, _overhead(each.get(worker.name)))
+        for worker in status.workers
+    }
+
+
+def _overhead(rates: Any) -> str:
+    return percent_text(rates.get("overhead_percent")) if isinstance(rates, dict) else "-"

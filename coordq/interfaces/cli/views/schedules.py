@@ -1,0 +1,112 @@
+"""Tables and fields for schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.durations import format_duration
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.tasks import state_cell
+from coordq.interfaces.cli.views.text_format import format_number, format_time, json_text, one_line
+
+if TYPE_CHECKING:
+    from coordq.work.schedules.calls import ScheduleView
+    from coordq.work.schedules.model import Schedule
+
+SCHEDULE_COLUMNS: Final = (
+    Column("Schedule"),
+    Column("Task", drop=4),
+    Column("When", truncate=True),
+    Column("Next", drop=1),
+    Column("Last", drop=2),
+    Column("Runs", right=True, drop=5),
+    Column("Skipped", right=True, drop=6),
+    Column("State", drop=3),
+)
+RUN_COLUMNS: Final = (
+    Column("ID"),
+    Column("Scheduled for"),
+    Column("Enqueued", drop=1),
+    Column("State"),
+)
+_STYLES: Final = {"paused": "yellow", "unreadable": "bold red", "over": "dim"}
+
+
+def when(schedule: Schedule) -> str:
+    """When it fires: every 5m; At 09:00 on Monday through Friday, Europe/Berlin."""
+    if schedule.every_ms:
+        return f"every {format_duration(schedule.every_ms)}"
+    if not schedule.cron:
+        return "?"
+    from cronsim import CronSim
+
+    text = CronSim(schedule.cron, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
+    return f"{text}, {schedule.tz}"
+
+
+def schedule_rows(views: Iterable[ScheduleView]) -> list[Row]:
+    """One row for each schedule."""
+    return [
+        (
+            view.name,
+            view.schedule.task,
+            when(view.schedule),
+            _local_time(view, view.next_ms) or "-",
+            _local_time(view, view.last_ms) or "-",
+            format_number(view.fired),
+            format_number(view.skipped + view.missed_occurrences),
+            Cell(view.state, _STYLES.get(view.state, "")),
+        )
+        for view in views
+    ]
+
+
+def _local_time(view: ScheduleView, ms: int | None) -> str:
+    """A time in the schedule's time zone; "" for None."""
+    return "" if ms is None else view.schedule.occurrence_time(ms).isoformat(" ", "seconds")
+
+
+def schedule_fields(view: ScheduleView, next_runs: Sequence[datetime]) -> Fields:
+    """Everything about a schedule except its last runs."""
+    schedule = view.schedule
+    fields: Fields = [
+        ("schedule", view.name),
+        ("state", Cell(view.state, _STYLES.get(view.state, ""))),
+        ("task", schedule.task),
+        ("args", one_line(json_text(schedule.args))),
+        ("when", when(schedule)),
+        ("overlap", schedule.overlap),
+        ("missed", schedule.missed),
+        ("runs", format_number(view.fired)),
+        ("skipped", format_number(view.skipped)),
+        ("missed runs", format_number(view.missed_occurrences)),
+        ("added", format_time(view.added_ms)),
+    ]
+    optional = {
+        "declared by": schedule.declared_by,
+        "cron": schedule.cron,
+        "options": one_line(json_text(schedule.options)) if schedule.options else "",
+        "start": _local_time(view, schedule.start_ms),
+        "end": _local_time(view, schedule.end_ms),
+        "jitter": format_duration(schedule.jitter_ms) if schedule.jitter_ms else "",
+        "last": _local_time(view, view.last_ms),
+        "last skipped": one_line(view.note),
+    }
+    fields += [(name, text) for name, text in optional.items() if text]
+    label = "next, if resumed" if view.paused else "next"
+    return fields + [(label, one.isoformat(" ", "seconds")) for one in next_runs]
+
+
+def run_rows(view: ScheduleView) -> list[Row]:
+    """One row for each of the last runs."""
+    return [
+        (
+            run.id,
+            _local_time(view, run.slot_ms) if run.slot_ms else "by hand",
+            format_time(run.enqueued_ms),
+            state_cell(run.state.value if run.state else "gone"),
+        )
+        for run in view.runs
+    ]

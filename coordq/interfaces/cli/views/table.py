@@ -1,0 +1,215 @@
+"""Prints tables, named values and JSON: in columns on a terminal, tab-separated in a pipe."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from shutil import get_terminal_size
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.terminal import Line, write_lines
+from coordq.interfaces.cli.views.text_format import json_text, printable
+
+GAP: Final = 2
+TRUNCATED_WIDTH_MIN: Final = 12
+SHORT_TEXT_MAX: Final = 26
+"""Ids and times are at most so wide. A longer text does not affect which columns are shown."""
+NAME_WIDTH: Final = 48
+"""Up to this width, columns that are not truncated get free space first."""
+CELL_MAX: Final = 512
+"""A cell shows at most so many characters."""
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+    from rich.table import Table
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A column of a table, and what happens to it when the terminal is too narrow."""
+
+    title: str
+    right: bool = False
+    """Whether it is aligned to the right."""
+    drop: int = 0
+    """The column with the highest number is left out first; 0: it always stays."""
+    truncate: bool = False
+    """Whether long texts are cut; otherwise they continue on the next line."""
+    short_max: int = SHORT_TEXT_MAX
+    """Other columns are left out to keep texts up to this length on one line."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """Text with a colour, for terminals that have one."""
+
+    text: str
+    style: str = ""
+
+
+Row = Sequence[str | Cell]
+Fields = list[tuple[str, str | Cell]]
+"""Names and values."""
+
+
+def on_terminal() -> bool:
+    """Whether stdout is a terminal."""
+    return sys.stdout.isatty()
+
+
+def print_text(*lines: Line, err: bool = False) -> None:
+    """Print one line for each argument; line breaks and control characters in it are escaped."""
+    write_lines(lines, sys.stderr if err else sys.stdout)
+
+
+def print_json(value: Any) -> None:
+    """Print one JSON document, indented on a terminal. Takes objects with a `to_json`, too."""
+    print_text(*json_text(value, indent=2 if on_terminal() else None).split("\n"))
+
+
+def print_json_line(value: Any) -> None:
+    """Print one document of a stream, on one line."""
+    print_text(json_text(value))
+
+
+def print_table(columns: Sequence[Column], rows: Iterable[Row], *, empty: str = "") -> None:
+    """Print a table. On a terminal, print `empty` to stderr when there are no rows."""
+    listed = list(rows)
+    if not on_terminal():
+        print_text(tuple(column.title.lower() for column in columns))
+        for row in listed:
+            print_text(tuple(_plain(cell) for cell in row))
+    elif listed:
+        print_rich(table(columns, listed))
+    elif empty:
+        print_text(empty, err=True)
+
+
+def print_fields(fields: Iterable[tuple[str, str | Cell]]) -> None:
+    """Print named values, one a line."""
+    if not on_terminal():
+        for name, value in fields:
+            print_text((name, _plain(value)))
+        return
+    grid = _borderless()
+    grid.add_column(style="dim", overflow="fold")
+    grid.add_column(overflow="fold")
+    for name, value in fields:
+        grid.add_row(_rich_text(name), _rich_text(value))
+    print_rich(grid)
+
+
+def print_block(title: str, text: str) -> None:
+    """Print indented lines under a title."""
+    print_text("", f"{title}:")
+    for line in text.splitlines() or [""]:
+        print_text(f"  {line}")
+
+
+def print_rich(renderable: RenderableType) -> None:
+    """Print an object of the library rich."""
+    from coordq.interfaces.cli.views.console import EscapingConsole
+
+    EscapingConsole().print(renderable)
+
+
+def table(columns: Sequence[Column], rows: Iterable[Row]) -> Table:
+    """A table for rich. It has no borders, so that people can copy from it."""
+    from rich.cells import cell_len
+
+    listed = list(rows)
+    space = get_terminal_size().columns
+    lengths = [[cell_len(_shown(row[at])) for row in listed] for at in range(len(columns))]
+    widths = column_widths(columns, lengths, space)
+    made = _borderless()
+    made.show_header = True
+    for at, width in widths.items():
+        made.add_column(
+            _cut_or_wrap(columns[at].title, width, truncate=True),
+            justify="right" if columns[at].right else "left",
+            no_wrap=True,
+            header_style="bold dim",
+        )
+    for row in listed:
+        made.add_row(
+            *(_cut_or_wrap(row[at], widths[at], truncate=columns[at].truncate) for at in widths)
+        )
+    return made
+
+
+def column_widths(
+    columns: Sequence[Column], lengths: Sequence[Sequence[int]], space: int
+) -> dict[int, int]:
+    """The widths of the shown columns by index. lengths: of the cells of each column.
+
+    Left to itself, rich takes the space for one long text from all columns, until they are gone.
+    """
+    pairs = list(zip(columns, lengths, strict=True))
+    needed = [_width(column, cells) for column, cells in pairs]
+    wanted = [max([len(column.title), *cells]) for column, cells in pairs]
+    widths = {at: min(needed[at], wanted[at]) for at in fitting_columns(columns, needed, space)}
+    free = space - sum(widths.values()) - GAP * (len(widths) - 1)
+
+    def rank(at: int) -> tuple[bool, int]:
+        return columns[at].truncate or widths[at] >= NAME_WIDTH, widths[at]
+
+    for _ in range(free):
+        if too_narrow := [at for at in widths if widths[at] < wanted[at]]:
+            widths[min(too_narrow, key=rank)] += 1
+    for _ in range(-free):
+        widest = max(widths, key=lambda at: widths[at])
+        widths[widest] = max(2, widths[widest] - 1)
+    return widths
+
+
+def _width(column: Column, lengths: Sequence[int]) -> int:
+    """The smallest width that a column needs, in characters."""
+    if column.truncate:
+        return max(len(column.title), TRUNCATED_WIDTH_MIN)
+    short = (one if one <= column.short_max else TRUNCATED_WIDTH_MIN for one in lengths)
+    return max([len(column.title), *short])
+
+
+def _cut_or_wrap(cell: str | Cell, width: int, *, truncate: bool) -> RenderableType:
+    """A cell that is at most `width` wide: cut, or on several lines."""
+    from rich.cells import cell_len, chop_cells, set_cell_size
+    from rich.console import Group
+
+    text, style = _shown(cell), cell.style if isinstance(cell, Cell) else ""
+    lines = [text]
+    if cell_len(text) > width:
+        lines = [set_cell_size(text, width - 1) + "…"] if truncate else chop_cells(text, width)
+    return Group(*(_rich_text(Cell(line, style)) for line in lines))
+
+
+def _shown(cell: str | Cell) -> str:
+    text = _plain(cell)
+    return text if len(text) <= CELL_MAX else text[: CELL_MAX - 1] + "…"
+
+
+def fitting_columns(columns: Sequence[Column], widths: Sequence[int], space: int) -> list[int]:
+    """Indexes of the columns that fit into `space` characters."""
+    kept = list(range(len(columns)))
+    while sum(widths[at] + GAP for at in kept) - GAP > space:
+        least_important = max(kept, key=lambda at: columns[at].drop)
+        if not columns[least_important].drop:
+            break
+        kept.remove(least_important)
+    return kept
+
+
+def _borderless() -> Table:
+    from rich.table import Table
+
+    return Table(box=None, show_header=False, pad_edge=False, padding=(0, GAP, 0, 0))
+
+
+def _rich_text(cell: str | Cell) -> RenderableType:
+    from coordq.interfaces.cli.views.console import styled
+
+    return styled(_plain(cell), style=cell.style if isinstance(cell, Cell) else "")
+
+
+def _plain(cell: str | Cell) -> str:
+    return printable(cell.text if isinstance(cell, Cell) else cell)

@@ -1,0 +1,326 @@
+"""Tables and fields for tasks, queues, workers and events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.clock import redis_now_ms
+from coordq.base.durations import format_duration
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.views.events import STYLES, sentence
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.text_format import (
+    format_age,
+    format_number,
+    format_size,
+    format_time,
+    format_time_of_day,
+    json_text,
+    one_line,
+)
+from coordq.work.tasks.progress import read_progress
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.audit.calls import AuditFinding
+    from coordq.work.tasks.events.model import Event
+    from coordq.work.tasks.model import Task
+    from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
+    from coordq.work.tasks.spec import TaskSpec
+
+TASK_COLUMNS: Final = (
+    Column("ID", short_max=36),  # RQ's ids are UUIDs
+    Column("State"),
+    Column("Name", drop=1),
+    Column("Queue", drop=4),
+    Column("Priority", drop=6),
+    Column("Attempt", right=True, drop=5),
+    Column("In state", right=True, drop=3),
+    Column("Note", truncate=True, drop=2),
+)
+
+
+def state_cell(state: str) -> Cell:
+    """A state or kind of event in its colour."""
+    return Cell(state, STYLES.get(state, ""))
+
+
+def task_rows(tasks: Iterable[Task]) -> list[Row]:
+    """One row for each task."""
+    now = redis_now_ms()
+    return [
+        (
+            task.id,
+            state_cell(task.state.value),
+            task.name,
+            task.queue,
+            task.priority,
+            f"{task.attempt}/{task.max_attempts}",
+            format_age(task.since_ms, now),
+            _task_note(task),
+        )
+        for task in tasks
+    ]
+
+
+def _task_note(task: Task) -> str:
+    """The note of a task; for one of RQ's jobs, after its description."""
+    from coordq.integrations.rq.model import job_id_of
+
+    text = note(task.error, None if task.state.ended else task.worker)
+    if not job_id_of(task):
+        return text
+    return one_line(f"{(task.args or {}).get('description', '')} {text}")
+
+
+def note(error: dict[str, Any] | None, worker: str | None) -> str:
+    """The error of a task, or else the worker that runs it."""
+    return error_line(error) if error else f"on {worker}" if worker else ""
+
+
+def error_line(error: dict[str, Any]) -> str:
+    """An error on one line: `timeout: TimeoutError: took too long`."""
+    reason, kind = error.get("reason"), error.get("type")
+    head = ": ".join(dict.fromkeys(str(word) for word in (reason, kind) if word))
+    return one_line(f"{head}: {error.get('message', '')}")
+
+
+def task_fields(task: Task) -> Fields:
+    """Everything about a task except its arguments, result and error."""
+    spec = task.spec
+    limits = [
+        ("run", spec.timeout_ms),
+        ("queue", spec.expires_ms),
+        ("total", spec.total_timeout_ms),
+    ]
+    fields: Fields = [
+        ("id", task.id),
+        ("name", task.name),
+        ("queue", task.queue),
+        ("state", state_cell(task.state.value)),
+        ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
+        ("created", format_time(task.created_ms)),
+        ("priority", task.priority),
+        ("attempt", f"{task.attempt} of {task.max_attempts}"),
+        ("version", str(task.version)),
+    ]
+    optional = {
+        "estimate": format_duration(spec.estimate_ms) if spec.estimate_ms else "",
+        "crashes": str(task.crashes) if task.crashes else "",
+        "fence": str(task.fence) if task.fence else "",
+        "worker": task.worker or "",
+        "lease left": _duration(task.lease_left_ms),
+        "due in": _duration(task.due_in_ms),
+        "position": "" if task.position is None else f"{format_number(task.position)} tasks before",
+        "requires": " ".join(word for word in (spec.role, *spec.capabilities) if word),
+        "time limits": ", ".join(f"{what} {format_duration(ms)}" for what, ms in limits if ms),
+        "headers": json_text(spec.headers) if spec.headers else "",
+        "schedule": _schedule(spec),
+        "progress": progress_line(task.progress),
+        "cancel": "requested" if task.cancel_requested else "",
+    }
+    return fields + [(name, text) for name, text in optional.items() if text]
+
+
+def _schedule(spec: TaskSpec) -> str:
+    occurrence = (
+        f"for {format_time(spec.occurrence_ms)}" if spec.occurrence_ms else "triggered by hand"
+    )
+    return f"{spec.schedule}, {occurrence}" if spec.schedule else ""
+
+
+def _duration(ms: int | None) -> str:
+    return "" if ms is None else format_duration(ms)
+
+
+def progress_line(progress_json: dict[str, Any] | None) -> str:
+    """`30 of 100 files (30 %): fetching; waits for a key; 40s left, it estimates`."""
+    progress = read_progress(progress_json)
+    if progress is None:
+        return ""
+    unit = f" {one_line(progress.unit)}" if progress.unit else ""
+    text = f"{progress.done:g}{unit}"
+    if progress.total:
+        share = 100 * progress.done / progress.total
+        text = f"{progress.done:g} of {progress.total:g}{unit} ({share:.0f} %)"
+    if progress.message:
+        text = f"{text}: {one_line(progress.message)}"
+    more = [f"waits for {one_line(one)}" for one in progress.blockers]
+    if progress.remaining_s is not None:
+        more.append(f"{format_duration(int(progress.remaining_s * 1000))} left, it estimates")
+    return "; ".join((text, *more))
+
+
+QUEUE_COLUMNS: Final = (
+    Column("Queue"),
+    Column("Ready", right=True),
+    Column("Scheduled", right=True, drop=4),
+    Column("Running", right=True),
+    Column("Oldest", right=True, drop=1),
+    Column("Succeeded", right=True, drop=3),
+    Column("Failed", right=True, drop=2),
+    Column("Retried", right=True, drop=7),
+    Column("Leases expired", right=True, drop=8),
+    Column("Size", right=True, drop=6),
+    Column("Settings", drop=5, truncate=True),
+)
+
+
+def queue_rows(queues: Iterable[Queue]) -> list[Row]:
+    """One row for each queue."""
+    return [
+        (
+            queue.name,
+            format_number(queue.ready),
+            format_number(queue.scheduled),
+            format_number(queue.running),
+            _duration(queue.oldest_ready_ms) or "-",
+            format_number(queue.succeeded),
+            Cell(format_number(queue.failed), "red" if queue.failed else ""),
+            format_number(queue.retried),
+            format_number(queue.reclaimed),
+            format_size(queue.bytes),
+            _queue_settings(queue),
+        )
+        for queue in queues
+    ]
+
+
+def _queue_settings(queue: Queue) -> Cell:
+    words = []
+    if queue.paused:
+        words.append("paused")
+    if queue.strict_priority:
+        words.append("strict")
+    if queue.max_backlog:
+        words.append(f"max {format_number(queue.max_backlog)} tasks")
+    if queue.max_bytes:
+        words.append(f"max {format_size(queue.max_bytes)}")
+    return Cell(", ".join(words), "yellow" if queue.paused else "")
+
+
+QUEUE_COUNTERS: Final[dict[str, Callable[[Queue], int]]] = {
+    "ready": lambda queue: queue.ready,
+    "scheduled": lambda queue: queue.scheduled,
+    "running": lambda queue: queue.running,
+    "enqueued": lambda queue: queue.enqueued,
+    "succeeded": lambda queue: queue.succeeded,
+    "failed": lambda queue: queue.failed,
+    "cancelled": lambda queue: queue.cancelled,
+    "retried": lambda queue: queue.retried,
+    "leases expired": lambda queue: queue.reclaimed,
+}
+
+
+def queue_fields(queue: Queue) -> Fields:
+    """Everything about a queue."""
+    return [
+        ("queue", queue.name),
+        ("paused", Cell("yes", "yellow") if queue.paused else "no"),
+        ("priorities", "strict" if queue.strict_priority else "aged"),
+        ("tenants", "take turns" if queue.fair else "in order of age"),
+        ("max backlog", format_number(queue.max_backlog) if queue.max_backlog else "none"),
+        ("resume at", format_number(queue.resume_at) if queue.max_backlog else "none"),
+        ("max bytes", format_size(queue.max_bytes) if queue.max_bytes else "none"),
+        *((name, format_number(count(queue))) for name, count in QUEUE_COUNTERS.items()),
+        ("bytes", format_size(queue.bytes)),
+        ("oldest ready", _duration(queue.oldest_ready_ms) or "-"),
+    ]
+
+
+WORKER_COLUMNS: Final = (
+    Column("Worker"),
+    Column("State"),
+    Column("Health", drop=3),
+    Column("Busy", right=True),
+    Column("Slots", right=True, drop=2),
+    Column("Overhead", right=True, drop=4),
+    Column("Children", right=True, drop=8),
+    Column("Heartbeat", right=True, drop=7),
+    Column("Zone", drop=6),
+    Column("Queues", drop=1, truncate=True),
+    Column("Agents", drop=5, truncate=True),
+)
+HEALTH_STYLES: Final = {
+    "healthy": "green",
+    "suspect": "yellow",
+    "flapping": "yellow",
+    "dead": "bold red",
+    "partitioned": "bold red",
+    "cut-off": "bold red",
+}
+
+
+def worker_rows(
+    workers: Iterable[WorkerView], notes: Mapping[str, tuple[str, str]] = MappingProxyType({})
+) -> list[Row]:
+    """One row for each worker. notes: health and overhead by worker, as far as they are known."""
+    rows: list[Row] = []
+    for worker in workers:
+        info = worker.info
+        state = str(info.get("state", "running"))
+        health, overhead = notes.get(worker.name, ("-", "-"))
+        rows.append(
+            (
+                worker.name,
+                Cell(state, "green" if state == "running" else "yellow"),
+                Cell(health, HEALTH_STYLES.get(health, "")),
+                format_number(_number(info.get("running"))),
+                format_number(_slots(info)),
+                overhead,
+                format_number(len(_list(info.get("children")))),
+                f"{format_duration(worker.heartbeat_age_ms)} ago",
+                one_line(str(info.get("zone") or "-")),
+                _names(_list(info.get("queues"))),
+                _names([_agent(one) for one in _list(info.get("agents"))]),
+            )
+        )
+    return rows
+
+
+def _slots(info: dict[str, Any]) -> float:
+    """How many tasks a worker can run at once."""
+    known = _number(info.get("slots"))
+    return known or _number(info.get("concurrency")) * max(1, _number(info.get("processes")))
+
+
+def _number(value: Any) -> float:
+    return value if isinstance(value, int | float) else 0
+
+
+def _list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def _agent(value: Any) -> str:
+    return str(value.get("name", "?")) if isinstance(value, dict) else str(value)
+
+
+def _names(names: Sequence[Any]) -> str:
+    return one_line(",".join(str(name) for name in names)) or "-"
+
+
+def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:
+    """An event as time, kind, subject, name, queue and sentence."""
+    time = format_time(event.ms, with_ms=True) if with_date else format_time_of_day(event.ms)
+    return (time, event.kind, event.subject, event.name, event.queue, sentence(event))
+
+
+AUDIT_COLUMNS: Final = (Column("Subject"), Column("Problem", truncate=True))
+
+
+def audit_rows(findings: Iterable[AuditFinding]) -> list[Row]:
+    """One row for each problem."""
+    return [(one_line(one.subject), one_line(one.problem)) for one in findings]
+
+
+def summary_line(stats: NamespaceStats) -> str:
+    """The whole namespace in one line."""
+    ready = sum(queue.ready for queue in stats.queues)
+    scheduled = sum(queue.scheduled for queue in stats.queues)
+    return (
+        f"{format_number(ready)} ready, {format_number(scheduled)} scheduled, "
+        f"{format_number(stats.running)} running, {pluralize(stats.dead_letters, 'dead letter')}, "
+        f"{pluralize(len(stats.workers), 'worker')}"
+    )

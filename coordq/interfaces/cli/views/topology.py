@@ -1,0 +1,199 @@
+"""Drawings and fields for topologies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.wording import join_names, pluralize
+from coordq.interfaces.cli.views.table import Cell, Fields, on_terminal, print_rich, print_text
+from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
+
+if TYPE_CHECKING:
+    from coordq.fleet.topology.calls import TopologyVersion
+    from coordq.fleet.topology.diff import TopologyDiff
+    from coordq.fleet.topology.metrics import TopologyMetrics
+    from coordq.fleet.topology.model import Topology
+
+DRAWN_MAX: Final = 200
+"""Agents that are drawn; the others are counted."""
+NAMES_SHOWN: Final = 12
+"""Agents that one line lists."""
+LINKS_SHOWN: Final = 10
+
+
+# -- drawing ---------------------------------------------------------------------------------------
+
+Line = tuple[str, str, str]
+"""Branches, the agent, a note."""
+
+
+def draw(topology: Topology) -> list[Line]:
+    """The lines of a drawing, from top to bottom."""
+    match topology.kind:
+        case "mesh":
+            lines = _mesh(topology.members)
+        case "ring":
+            lines = _ring(topology.members)
+        case "groups":
+            lines = _groups(topology.groups)
+        case "graph":
+            lines = _graph(topology)
+        case _:
+            lines = _tree(topology)
+    drawn = list(islice(lines, DRAWN_MAX))
+    left = len(topology.members) - DRAWN_MAX
+    more = [("", f"... and {format_number(left)} more agents", "")] if left > 0 else []
+    return drawn + more if len(drawn) == DRAWN_MAX else drawn
+
+
+def _tree(topology: Topology) -> Iterator[Line]:
+    """Each agent below the one that it reports to."""
+    below: dict[str, list[str]] = {}
+    managers = dict(topology.reporting_lines())
+    for agent, manager in managers.items():
+        below.setdefault(manager, []).append(agent)
+    todo = [(one, "", "") for one in reversed(topology.members) if one not in managers]
+    while todo:
+        one, indent, branch = todo.pop()
+        yield branch, one, ""
+        reports = below.get(one, [])
+        for at in range(len(reports) - 1, -1, -1):
+            last = at == len(reports) - 1
+            inner = indent + ("   " if last else "│  ")
+            todo.append((reports[at], inner, indent + ("└─ " if last else "├─ ")))
+
+
+def _mesh(members: Sequence[str]) -> Iterator[Line]:
+    """All agents, connected with each other."""
+    for at, one in enumerate(members):
+        mark = "─" if len(members) == 1 else "┬" if at == 0 else "┴" if one == members[-1] else "┼"
+        yield f"─{mark}─ ", one, "all talk to each other" if at == 0 and len(members) > 1 else ""
+
+
+def _ring(members: Sequence[str]) -> Iterator[Line]:
+    """Each agent connected with the next one, the last with the first."""
+    for at, one in enumerate(members):
+        mark = "┌► " if at == 0 else "└─ " if at == len(members) - 1 else "│  "
+        yield mark, one, ""
+
+
+def _groups(groups: Iterable[Sequence[str]]) -> Iterator[Line]:
+    """The leads of the groups, each with its group below."""
+    for at, group in enumerate(groups):
+        yield "◆ ", group[0], "leads talk to each other" if at == 0 else ""
+        for place, one in enumerate(group[1:], 2):
+            yield ("   └─ " if place == len(group) else "   ├─ "), one, ""
+
+
+def _graph(topology: Topology) -> Iterator[Line]:
+    """Each agent with those that it may send to."""
+    arrow = "─► " if topology.one_way else "── "
+    peers: dict[str, list[str]] = {one: [] for one in topology.members}
+    for one, other in dict.fromkeys(topology.links):
+        peers[one].append(other)
+        if not topology.one_way:
+            peers[other].append(one)
+    width = max((len(one) for one in topology.members), default=0)
+    for one, others in peers.items():
+        yield "", one.ljust(width), f"{arrow}{join_names(others, NAMES_SHOWN)}" if others else ""
+
+
+def print_drawing(topology: Topology) -> None:
+    """Print the drawing of a topology."""
+    lines = draw(topology)
+    if not on_terminal():
+        for branch, agent, note in lines:
+            print_text(f"{branch}{agent}{'  ' + note if note else ''}")
+        return
+    from rich.console import Group
+
+    from coordq.interfaces.cli.views.console import styled
+
+    drawn = (
+        styled(branch, "dim") + styled(agent) + styled(f"  {note}", "dim")
+        for branch, agent, note in lines
+    )
+    print_rich(Group(*drawn))
+
+
+# -- fields ----------------------------------------------------------------------------------------
+
+
+def version_fields(version: TopologyVersion) -> Fields:
+    """Everything about a version except its drawing."""
+    topology = version.topology
+    fields: Fields = [("version", str(version.version))]
+    if topology is None:
+        return [*fields, ("topology", "none: all agents may talk to each other")]
+    fields.append(("topology", topology.describe()))
+    if version.set_ms:
+        fields += [("set", format_time(version.set_ms)), ("by", version.set_by)]
+    optional = {
+        "reason": one_line(version.reason),
+        "links": "one way" if topology.one_way else "",
+        "degree": f"at most {topology.degree_max}" if topology.degree_max else "",
+        "non-members": "may talk" if topology.non_members == "allow" else "",
+        "in flight": "returned" if topology.in_flight == "return" else "",
+        "adaptive": _adaptive(topology),
+    }
+    return fields + [(name, text) for name, text in optional.items() if text]
+
+
+def _adaptive(topology: Topology) -> str:
+    adapt = topology.adapt
+    if adapt is None:
+        return ""
+    return (
+        f"a star up to {adapt.star_max} agents, a tree up to {adapt.tree_max}, then groups of "
+        f"{adapt.group_size}; changes after {format_duration(adapt.settle_s * 1000)}"
+    )
+
+
+def metrics_fields(metrics: TopologyMetrics) -> Fields:
+    """Size, distances and weak points of a topology."""
+    longest = "not measured" if metrics.diameter is None else pluralize(metrics.diameter, "hop")
+    weak = join_names(metrics.single_points_of_failure, NAMES_SHOWN) or "none"
+    return [
+        ("agents", format_number(metrics.agents)),
+        ("links", format_number(metrics.links)),
+        ("longest path", longest),
+        ("most links", f"{metrics.most_linked_agent}, {pluralize(metrics.most_links, 'link')}"),
+        (
+            "single points of failure",
+            Cell(weak, "yellow" if metrics.single_points_of_failure else ""),
+        ),
+    ]
+
+
+def diff_fields(diff: TopologyDiff) -> Fields:
+    """What a change of the topology would do."""
+    now, then = ("none" if one is None else one.describe() for one in (diff.present, diff.planned))
+    fields: Fields = [("from", f"version {diff.version}, {now}"), ("to", then)]
+    if diff.problems:
+        return [*fields, *(("problem", Cell(one.message, "red")) for one in diff.problems)]
+    if diff.empty:
+        return [*fields, ("changes", "nothing")]
+    changes = (
+        ("joining", join_names(diff.joining, NAMES_SHOWN), "green"),
+        ("leaving", join_names(diff.leaving, NAMES_SHOWN), "red"),
+        ("new links", _links(diff.new_links, diff.new_link_samples), "green"),
+        ("removed links", _links(diff.removed_links, diff.removed_link_samples), "red"),
+        ("new reporting lines", _reports(diff), ""),
+    )
+    return fields + [(name, Cell(text, style)) for name, text, style in changes if text]
+
+
+def _links(amount: int, some: Sequence[tuple[str, str]]) -> str:
+    if not amount:
+        return ""
+    links = ", ".join(f"{one} to {other}" for one, other in some[:LINKS_SHOWN])
+    more = f" and {format_number(amount - LINKS_SHOWN)} more" if amount > LINKS_SHOWN else ""
+    return f"{format_number(amount)}: {links}{more}"
+
+
+def _reports(diff: TopologyDiff) -> str:
+    lines = [f"{agent} to {manager or 'nobody'}" for agent, _, manager in diff.reports]
+    return join_names(lines, LINKS_SHOWN)

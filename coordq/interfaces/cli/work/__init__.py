@@ -1,0 +1,1 @@
+"""Commands for tasks, queues, flows, schedules, limits and workers."""

@@ -1,0 +1,141 @@
+"""`coordq task claim`, `beat` and `finish`: take tasks from a shell, or from any other language."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from coordq.base.json_fields import read_json
+from coordq.errors import InvalidInput, TaskNotFound
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.fleet.bus.message_body import read_text
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+
+_EXAMPLE: Final = """\b
+Example:
+  task=$(coordq task claim --me ada --role writer --wait 1m --json)
+  token=$(printf %s "$task" | jq -r .token)    # .name and .args say what to do
+  coordq task beat "$token" --done 1 --total 2
+  coordq task finish "$token" --text "the result"
+"""
+
+
+@click.command("claim", cls=CLICommand, epilog=_EXAMPLE)
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@option("--me NAME", "The name of the agent; its statistics are kept by it.", required=True)
+@option("--role NAME", "The role of the agent.", default="")
+@option("--capability NAME", "A capability of the agent.", multiple=True)
+@option("--queue -q NAME", "Take from this queue. Default: default.", multiple=True)
+@option("--lease", "The task is back after so long without a beat.", type=DURATION, default="60s")
+@option("--wait", "Wait so long for a task.", type=DURATION, default=0)
+def claim_command(
+    cli: GlobalOptions, *, capability: tuple[str, ...], queue: tuple[str, ...], **options: Any
+) -> None:
+    """Claim a task, to run it without a worker.
+
+    Takes the next task that needs no other role or capabilities; with NAMEs, only one of these
+    names. Prints the token for `coordq task beat` and `coordq task finish`; with --json also id,
+    name, args, attempt and fence. The exit code is 3 when there is no such task.
+
+    With --role or --capability, a task that requires nothing is taken only by its NAME.
+    """
+    task = cli.client.tasks.claim(capabilities=capability, queues=queue, **options)
+    if task is None:
+        raise TaskNotFound(
+            "No task is ready for this agent. Use --wait; if tasks are queued, give the --role, "
+            "--capability and --queue that they need."
+        )
+    cli.print(task.to_json(), task.token)
+
+
+@click.command("beat", cls=CLICommand)
+@click.argument("token")
+@option("--lease", "Renew it for so long, this time. Default: as claimed.", type=DURATION)
+@option("--done NUMBER", "Report progress: so much is done.", type=float)
+@option("--total NUMBER", "So much is to do in all.", type=float)
+@option("--message TEXT", "What the agent does now.", default="")
+@option("--blocker TEXT", "What the agent needs from others; prints past solutions.", multiple=True)
+def beat_command(
+    cli: GlobalOptions,
+    *,
+    token: str,
+    lease: float | None,
+    done: float | None,
+    total: float | None,
+    message: str,
+    blocker: tuple[str, ...],
+) -> None:
+    """Renew the lease of a claimed task, and report its progress.
+
+    TOKEN is from `coordq task claim`. Stop working when the claim is lost (stale-claim, exit code
+    5) or the task was cancelled (task-cancelled, exit code 1).
+    """
+    task = cli.client.tasks.claimed(token)
+    solutions = []
+    if done is not None or total is not None or message or blocker:
+        if done is None:
+            before = cli.client.tasks.progress(task.id) or {}
+            done, total = before.get("done", 0), before.get("total") if total is None else total
+        solutions = task.progress(done, total, message, blockers=blocker)
+    task.beat(lease)
+    advice = {"solutions": [one.to_json() for one in solutions]} if blocker else {}
+    lines = (f"may help: {one.content[:500]}" for one in solutions)
+    cli.print({"id": task.id, "held": True, **advice}, f"{task.id} is held", *lines)
+
+
+@click.command("finish", cls=CLICommand)
+@click.argument("token")
+@option("--result JSON", "The result; @FILE reads a file, @- stdin. Default: null.")
+@option("--text TEXT", "The result as text.")
+@option("--error TEXT", "The attempt has failed; the task is retried while it has attempts.")
+@option("--no-retry", "With --error: make it a dead letter at once.", is_flag=True)
+@option("--release", "Give the task back without spending an attempt.", is_flag=True)
+@option("--delay", "With --error or --release: it is ready after so long.", type=DURATION)
+@option("--cost UNITS", "What the run has spent of budgets.", type=float)
+def finish_command(
+    cli: GlobalOptions,
+    *,
+    token: str,
+    result: str | None,
+    text: str | None,
+    error: str | None,
+    no_retry: bool,
+    release: bool,
+    delay: float | None,
+    cost: float | None,
+) -> None:
+    """End a claimed task with a result or an error, or give it back.
+
+    TOKEN is from `coordq task claim`. Repeating the command has no second effect; another result,
+    error or outcome is refused (stale-claim). Other errors are those of `coordq task beat`.
+    """
+    if sum(one is not None for one in (result, text, error)) + release > 1:
+        raise click.UsageError("Give only one of --result, --text, --error and --release.")
+    if error is None and (no_retry or (delay is not None and not release)):
+        raise click.UsageError("--no-retry needs --error; --delay needs --error or --release.")
+    if release and cost is not None:
+        raise click.UsageError("A released task has no --cost.")
+    value = text if result is None else _read_result(result)
+    task = cli.client.tasks.claimed(token)
+    if release:
+        task.release(delay or 0)
+        outcome = "released"
+    elif error is not None:
+        is_retried = task.fail(error, retry=not no_retry, delay=delay, cost=cost)
+        outcome = "retrying" if is_retried else "failed"
+    else:
+        task.finish(value, cost=cost)
+        outcome = "succeeded"
+    cli.print({"id": task.id, "outcome": outcome}, f"{task.id}: {outcome}")
+
+
+def _read_result(given: str) -> Any:
+    text = read_text(given[1:]) if given.startswith("@") else given
+    try:
+        return read_json(text)
+    except ValueError as error:
+        raise InvalidInput(
+            f"--result is not JSON: {error}. For plain text use --text.", code="invalid-value"
+        ) from error

@@ -1,0 +1,211 @@
+"""`coordq flow`: run, show and change flows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import explaining_wait, why_flow_waits
+from coordq.interfaces.cli.param_types import DURATION, PAIR
+from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
+from coordq.interfaces.cli.views.flows import (
+    FLOW_COLUMNS,
+    STEP_COLUMNS,
+    flow_fields,
+    flow_rows,
+    outcome_counts,
+    print_tree,
+    step_rows,
+    steps_needing_attention,
+)
+from coordq.interfaces.cli.views.table import (
+    print_block,
+    print_fields,
+    print_json,
+    print_table,
+    print_text,
+)
+from coordq.interfaces.cli.views.text_format import value_text
+
+if TYPE_CHECKING:
+    from coordq.work.flows.flow import Flow
+    from coordq.work.flows.status.view import FlowView
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq flow check audit.yaml
+  coordq flow run audit.yaml --set repository=https://example.org/r --wait
+  coordq flow graph audit.yaml --format svg -o audit.svg
+"""
+FORMATS: Final = ("text", "mermaid", "svg")
+STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
+_id_argument = click.argument("flow_id", metavar="ID")
+_file_argument = click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+_set_option = option("--set", "Value of a ${name} in the file.", multiple=True, type=PAIR)
+_wait_options = option_group(
+    option("--wait", "Wait for the end and print the results.", is_flag=True),
+    option("--wait-timeout", "Wait for this time at most.", type=DURATION),
+)
+
+
+flow_command = CLIGroup("flow", help="Run tasks that depend on each other.", epilog=_EXAMPLES)
+
+
+def _read(file: Path, variables: tuple[tuple[str, str], ...]) -> Flow:
+    """Read a flow file. Raises InvalidFlow."""
+    from coordq.work.flows.file.parser import read_file
+
+    return read_file(file, dict(variables))
+
+
+@flow_command.command("run")
+@_file_argument
+@_set_option
+@_wait_options
+@option("--force", "Start it even if the fleet is read-only.", is_flag=True)
+@option(
+    "--durability",
+    "replica: fail if no replica of Redis confirms the flow.",
+    choices=("primary", "replica"),
+    default="primary",
+)
+def flow_run(
+    cli: GlobalOptions,
+    *,
+    file: Path,
+    set: tuple[tuple[str, str], ...],
+    wait: bool,
+    wait_timeout: float | None,
+    force: bool,
+    durability: str,
+) -> None:
+    """Run the flow in a JSON or YAML file, and print its id or its results."""
+    flow = _read(file, set)
+    handle = cli.client.flows.run(flow, force=force, durability=durability)
+    if wait or wait_timeout is not None:
+        _print_results(cli, handle.id, wait_timeout)
+    else:
+        cli.print({"id": handle.id}, handle.id)
+
+
+@flow_command.command("check")
+@_file_argument
+@_set_option
+def flow_check(cli: GlobalOptions, *, file: Path, set: tuple[tuple[str, str], ...]) -> None:
+    """Check the flow in a file, without connecting to Redis."""
+    plan = _read(file, set).plan()
+    edges = sum(len(step.parents) for step in plan.steps)
+    cli.print(
+        {"name": plan.name, "steps": [step.key for step in plan.steps], "edges": edges},
+        f"flow {plan.name}: {pluralize(len(plan.steps), 'step')}, {pluralize(edges, 'edge')}",
+    )
+
+
+@flow_command.command("list")
+@option("--state -s", choices=STATES, default=None)
+@option("--name -n NAME", "Only flows with this name.", default="")
+@limit_option(None)
+def flow_list(cli: GlobalOptions, *, state: str | None, name: str, limit: int) -> None:
+    """List flows, the newest first."""
+    flows = cli.client.flows.list(state=state or "", name=name, limit=limit)
+    cli.print_table(flows, FLOW_COLUMNS, flow_rows, empty="There are no flows.")
+
+
+@flow_command.command("show")
+@_id_argument
+@option("--steps", "List all steps with their ids instead of the tree.", is_flag=True)
+def flow_show(cli: GlobalOptions, *, flow_id: str, steps: bool) -> None:
+    """Show a flow, its steps, its failures, and the approvals that it waits for."""
+    flow = cli.client.flows.get(flow_id)
+    if cli.json:
+        print_json(flow)
+        return
+    print_fields(flow_fields(flow))
+    if flow.returns and flow.state == "succeeded":
+        print_block("result", value_text(flow.result))
+    print_text("")
+    if steps:
+        print_table(STEP_COLUMNS, step_rows(flow.steps))
+        return
+    print_tree(flow)
+    if attention := steps_needing_attention(flow):
+        print_text("")
+        print_table(STEP_COLUMNS, step_rows(attention))
+
+
+@flow_command.command("graph")
+@click.argument("flow", metavar="ID|FILE")
+@_set_option
+@option("--format -f", choices=FORMATS, default="text")
+@option(
+    "--output -o FILE",
+    "Write the drawing to this file.",
+    type=click.Path(path_type=Path, dir_okay=False),
+)
+def flow_graph(
+    cli: GlobalOptions,
+    *,
+    flow: str,
+    set: tuple[tuple[str, str], ...],
+    format: str,
+    output: Path | None,
+) -> None:
+    """Draw a flow, given by its id or by its file."""
+    from coordq.base.ids import is_id
+
+    if is_id(flow):
+        drawing = cli.client.flows.graph(flow, format=format)
+    else:
+        from coordq.work.flows.arguments import render
+        from coordq.work.flows.render.graph import graph_of_plan
+
+        drawing = render(graph_of_plan(_read(Path(flow), set).plan()), format)
+    if output is not None:
+        output.write_text(drawing, encoding="utf-8")
+    else:
+        cli.print({"format": format, "graph": drawing}, *drawing.rstrip("\n").split("\n"))
+
+
+@flow_command.command("cancel")
+@_id_argument
+@option("--reason TEXT", default="cancelled by request")
+def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str) -> None:
+    """Cancel all steps of a flow that have not ended."""
+    _print_state(cli, cli.client.flows.cancel(flow_id, reason=reason))
+
+
+@flow_command.command("retry")
+@_id_argument
+@_wait_options
+def flow_retry(cli: GlobalOptions, *, flow_id: str, wait: bool, wait_timeout: float | None) -> None:
+    """Run the steps of a flow again that did not succeed."""
+    flow = cli.client.flows.retry(flow_id)
+    if wait or wait_timeout is not None:
+        _print_results(cli, flow_id, wait_timeout)
+    else:
+        _print_state(cli, flow)
+
+
+@flow_command.command("delete")
+@_id_argument
+@yes_option
+def flow_delete(cli: GlobalOptions, *, flow_id: str, yes: bool) -> None:
+    """Delete a flow that has ended, with its tasks and their results."""
+    confirm(f"Delete flow {flow_id} and its tasks?", yes=yes)
+    cli.client.flows.delete(flow_id)
+    cli.print({"id": flow_id, "deleted": True}, f"flow {flow_id} is deleted")
+
+
+def _print_results(cli: GlobalOptions, flow_id: str, timeout: float | None) -> None:
+    with explaining_wait(cli, why_flow_waits, flow_id):
+        results = cli.client.flows.result(flow_id, timeout=timeout)
+    cli.print({"id": flow_id, "results": results}, *value_text(results).split("\n"))
+
+
+def _print_state(cli: GlobalOptions, flow: FlowView) -> None:
+    cli.print(flow, f"flow {flow.id} is {flow.state}; {outcome_counts(flow)}")

@@ -1,0 +1,146 @@
+"""`coordq queue limit`: limits of rate, concurrency and budget."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base.durations import format_duration
+from coordq.base.wording import format_decimal
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.views.table import Column, Fields, Row
+from coordq.interfaces.cli.views.text_format import format_number
+
+if TYPE_CHECKING:
+    from coordq.work.limits.calls import LimitView
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq queue limit set openai --rate 100/min            # for each key of openai:<key>
+  coordq queue limit set openai:gpt-4 --rate 20/min --concurrency 4
+  coordq queue limit set queue:reports --concurrency 2
+  coordq queue limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
+  coordq queue limit set tenant --budget 50000/day        # for each tenant
+"""
+_COLUMNS: Final = (
+    Column("Limit"),
+    Column("Allows", truncate=True),
+    Column("Running", right=True, drop=1),
+    Column("Waiting", right=True),
+    Column("Next start", drop=2),
+)
+
+
+limit_command = CLIGroup(
+    "limit", help="Limit how often tasks start, how many run at once, and what they spend."
+)
+
+
+@limit_command.command("set", epilog=_EXAMPLES)
+@click.argument("name")
+@option("--rate N/TIME", "How many tasks may start: 5/s, 100/min or 30/10s.")
+@option("--burst N", "How many of them may start at once after a pause.", type=int)
+@option(
+    "--window",
+    "bucket: refill evenly. sliding: never exceed the rate in any period.",
+    choices=("bucket", "sliding"),
+)
+@option("--concurrency N", "How many tasks may run at once.", type=int)
+@option(
+    "--on-conflict",
+    "What to do with a task above --concurrency. Default: queue.",
+    choices=("queue", "cancel-oldest", "cancel-newest", "skip"),
+)
+@option("--budget N/TIME", "Units to spend in a period: 50000/day.")
+def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Add or change a limit.
+
+    NAME is a limit that tasks name with --limit, or queue:QUEUE, task:NAME or tenant:TENANT, which
+    apply to all tasks of that queue, name or tenant. Without the part after the colon, the limit
+    applies to each of them separately.
+    """
+    chosen = {key: value for key, value in options.items() if value is not None}
+    view = cli.client.limits.set(name, **chosen)
+    cli.print(view, f"limit {name} allows {_allows(view)}")
+
+
+@limit_command.command("list")
+def limit_list(cli: GlobalOptions) -> None:
+    """List the limits that are set, paused or have tasks waiting."""
+    cli.print_table(cli.client.limits.list(), _COLUMNS, _rows, empty="There are no limits.")
+
+
+@limit_command.command("show")
+@click.argument("name")
+def limit_show(cli: GlobalOptions, *, name: str) -> None:
+    """Show a limit, or one key of it."""
+    cli.print_fields(cli.client.limits.get(name), _fields)
+
+
+@limit_command.command("delete")
+@click.argument("name")
+def limit_delete(cli: GlobalOptions, *, name: str) -> None:
+    """Delete a limit; tasks that wait for it continue."""
+    cli.client.limits.delete(name)
+    cli.print({"name": name, "deleted": True}, f"limit {name} is deleted")
+
+
+@limit_command.command("pause")
+@click.argument("name")
+@option("--duration", "For this time. Default: until it is resumed.", type=DURATION)
+def limit_pause(cli: GlobalOptions, *, name: str, duration: float | None) -> None:
+    """Start no more tasks that count against a limit; running ones continue."""
+    cli.client.limits.pause(name, duration)
+    cli.print({"name": name, "paused": True}, f"limit {name} is paused")
+
+
+@limit_command.command("resume")
+@click.argument("name")
+def limit_resume(cli: GlobalOptions, *, name: str) -> None:
+    """Resume a paused limit."""
+    cli.client.limits.resume(name)
+    cli.print({"name": name, "resumed": True}, f"limit {name} is resumed")
+
+
+def _rows(views: Iterable[LimitView]) -> Iterable[Row]:
+    for view in views:
+        running, waiting = format_number(view.running), format_number(view.waiting)
+        yield view.slot, _allows(view), running, waiting, _next_start(view)
+
+
+def _fields(view: LimitView) -> Fields:
+    fields: Fields = [
+        ("limit", view.slot),
+        ("allows", _allows(view)),
+        ("running", format_number(view.running)),
+        ("waiting", format_number(view.waiting)),
+        ("next start", _next_start(view)),
+    ]
+    if view.limit is not None and view.limit.budget is not None:
+        fields.append(
+            (
+                "spent",
+                f"{format_decimal(view.spent)} of {format_decimal(view.limit.budget[0])} units",
+            )
+        )
+    return fields
+
+
+def _allows(view: LimitView) -> str:
+    if view.limit is None:
+        return "anything"
+    return view.limit.describe() + ("" if view.is_exact else f", like every {view.limit.name}")
+
+
+def _next_start(view: LimitView) -> str:
+    if view.paused_ms is None:
+        return "paused"
+    if view.paused_ms:
+        return f"paused for {format_duration(view.paused_ms)}"
+    if view.next_start_ms is None:
+        return "when a task ends"
+    return f"in {format_duration(view.next_start_ms)}" if view.next_start_ms else "now"

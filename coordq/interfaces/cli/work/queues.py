@@ -1,0 +1,87 @@
+"""`coordq queue`: show, pause, configure and purge queues."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import SIZE
+from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields, queue_rows
+from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.cli.work.audit import audit_command
+from coordq.interfaces.cli.work.dead_letters import dead_letter_command
+from coordq.interfaces.cli.work.limits import limit_command
+from coordq.interfaces.cli.work.tenants import tenant_command
+
+AMOUNT: Final = click.IntRange(min=0)
+
+queue_command = CLIGroup(
+    "queue",
+    help="Manage queues, with their limits, tenants and dead letters.",
+    commands=[limit_command, tenant_command, dead_letter_command, audit_command],
+)
+
+
+@queue_command.command("list")
+def queue_list(cli: GlobalOptions) -> None:
+    """List all queues that have ever been used."""
+    queues = cli.client.queues.list()
+    cli.print_table(queues, QUEUE_COLUMNS, queue_rows, empty="No queue has been used yet.")
+
+
+@queue_command.command("show")
+@click.argument("name")
+def queue_show(cli: GlobalOptions, *, name: str) -> None:
+    """Show the settings and counters of a queue."""
+    cli.print_fields(cli.client.queues.get(name), queue_fields)
+
+
+@queue_command.command("pause")
+@click.argument("name")
+def queue_pause(cli: GlobalOptions, *, name: str) -> None:
+    """Start no more tasks of a queue; running ones continue."""
+    queue = cli.client.queues.pause(name)
+    cli.print(queue, f"queue {name} is paused; running tasks continue")
+
+
+@queue_command.command("resume")
+@click.argument("name")
+def queue_resume(cli: GlobalOptions, *, name: str) -> None:
+    """Resume a paused queue."""
+    queue = cli.client.queues.resume(name)
+    cli.print(queue, f"queue {name} is resumed")
+
+
+@queue_command.command("set")
+@click.argument("name")
+@option("--max-backlog N", "Producers wait at N waiting tasks. 0: no limit.", type=AMOUNT)
+@option("--resume-at N", "Producers continue at N. Default: 80 % of --max-backlog.", type=AMOUNT)
+@option("--max-bytes", "Limit for the arguments of waiting tasks. 0: no limit.", type=SIZE)
+@option("--strict-priority/--aged", "With --aged, waiting raises priority.", default=None)
+@option("--fair/--in-order", "Tenants take turns by weight, or tasks run by age.", default=None)
+def queue_set(cli: GlobalOptions, *, name: str, **settings: Any) -> None:
+    """Set the limits of a queue and the order of its tasks."""
+    if all(value is None for value in settings.values()):
+        raise click.UsageError(
+            "There is nothing to set: give --max-backlog, --resume-at, --max-bytes, "
+            "--strict-priority, --aged, --fair or --in-order."
+        )
+    cli.client.queues.set(name, **settings)
+    cli.print_fields(cli.client.queues.get(name), queue_fields)
+
+
+@queue_command.command("purge")
+@click.argument("name")
+@yes_option
+def queue_purge(cli: GlobalOptions, *, name: str, yes: bool) -> None:
+    """Cancel all ready and scheduled tasks of a queue; running ones continue."""
+    waiting = format_number(cli.client.queues.get(name).backlog)
+    confirm(f"Cancel the {waiting} waiting tasks of queue {name!r}?", yes=yes)
+    cancelled = cli.client.queues.purge(name)
+    text = f"cancelled {pluralize(cancelled, 'task')} of queue {name}"
+    cli.print({"queue": name, "cancelled": cancelled}, text)

@@ -1,0 +1,159 @@
+"""`coordq schedule`: enqueue tasks periodically."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import printing_warnings
+from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
+from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_options import (
+    apply_quorum,
+    arguments_options,
+    execution_options,
+    to_options,
+)
+from coordq.interfaces.cli.views.schedules import (
+    RUN_COLUMNS,
+    SCHEDULE_COLUMNS,
+    run_rows,
+    schedule_fields,
+    schedule_rows,
+)
+from coordq.interfaces.cli.views.table import print_fields, print_json, print_table, print_text
+
+if TYPE_CHECKING:
+    from coordq.work.schedules.calls import ScheduleView
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq schedule add sweep clean older_than=3600 --every 5m
+  coordq schedule add report digest --cron "0 9 * * mon-fri" --tz Europe/Berlin
+  coordq schedule add report digest --cron "30 9 * * mon-fri" --tz Europe/Berlin --replace
+"""
+NEXT_RUNS_SHOWN: Final = 5
+
+
+@click.group("schedule", cls=CLIGroup)
+def schedule_command(_cli: GlobalOptions) -> None:
+    """Enqueue tasks periodically: at intervals, or by cron.
+
+    This needs a running supervisor.
+    """
+
+
+@schedule_command.command("add", epilog=_EXAMPLES)
+@click.argument("name")
+@click.argument("task")
+@arguments_options
+@option("--every", "Interval, counted from --start or from now.", type=DURATION)
+@option("--cron EXPRESSION", "Minute, hour, day, month and weekday; or @daily.")
+@option("--tz ZONE", "Time zone of --cron, such as Europe/Berlin. Default: UTC.")
+@option("--overlap POLICY", "While the last run has not ended: skip, queue or cancel-oldest.")
+@option("--missed POLICY", "Runs missed without a leader: skip them, one or all.")
+@option("--start", "No runs before this time, in --tz.", type=LOCAL_TIME)
+@option("--end", "No runs at or after this time, in --tz.", type=LOCAL_TIME)
+@option("--jitter", "Delay each run by a random time up to this.", type=DURATION)
+@option("--paused", "Add it paused; start it by `coordq schedule resume`.", is_flag=True)
+@option("--replace", "Change the existing schedule; its history stays.", is_flag=True)
+@execution_options
+def schedule_add(
+    cli: GlobalOptions,
+    *,
+    name: str,
+    task: str,
+    pairs: tuple[str, ...],
+    args: str | None,
+    paused: bool,
+    replace: bool,
+    **chosen: Any,
+) -> None:
+    """Add a schedule that enqueues a task periodically.
+
+    NAME is the name of the schedule. Adding the same schedule again changes nothing. KEY=VALUE is
+    an argument, as in `coordq enqueue`.
+    """
+    options = to_options(chosen)
+    arguments, options = read_arguments(pairs, args, options)
+    task, options = apply_quorum(task, options)
+    with printing_warnings(cli):
+        view = cli.client.schedules.add(
+            name, task, arguments, paused=paused, replace=replace, **options
+        )
+    next_runs = cli.client.schedules.next_runs(name, 1)
+    text = f"schedule {name} is {view.change}; {_next_run(view, next_runs)}"
+    cli.print({**view.to_json(), "change": view.change}, text)
+
+
+@schedule_command.command("list")
+def schedule_list(cli: GlobalOptions) -> None:
+    """List all schedules."""
+    views = cli.client.schedules.list()
+    cli.print_table(views, SCHEDULE_COLUMNS, schedule_rows, empty="There are no schedules.")
+    _print_warnings(cli, *views)
+
+
+@schedule_command.command("show")
+@click.argument("name")
+def schedule_show(cli: GlobalOptions, *, name: str) -> None:
+    """Show a schedule with its next and its last runs."""
+    view = cli.client.schedules.get(name)
+    next_runs = cli.client.schedules.next_runs(name, NEXT_RUNS_SHOWN)
+    if cli.json:
+        print_json({**view.to_json(), "next_runs": [time.isoformat() for time in next_runs]})
+        return
+    print_fields(schedule_fields(view, next_runs))
+    if view.runs:
+        print_text("", "last runs:")
+        print_table(RUN_COLUMNS, run_rows(view))
+    _print_warnings(cli, view)
+
+
+@schedule_command.command("pause")
+@click.argument("name")
+def schedule_pause(cli: GlobalOptions, *, name: str) -> None:
+    """Stop enqueueing until the schedule is resumed."""
+    cli.print(cli.client.schedules.pause(name), f"schedule {name} is paused")
+
+
+@schedule_command.command("resume")
+@click.argument("name")
+def schedule_resume(cli: GlobalOptions, *, name: str) -> None:
+    """Resume a paused schedule; runs missed during the pause are skipped."""
+    view = cli.client.schedules.resume(name)
+    next_runs = cli.client.schedules.next_runs(name, 1)
+    cli.print(view, f"schedule {name} is resumed; {_next_run(view, next_runs)}")
+    _print_warnings(cli, view)
+
+
+@schedule_command.command("trigger")
+@click.argument("name")
+def schedule_trigger(cli: GlobalOptions, *, name: str) -> None:
+    """Enqueue the task of a schedule now, even if it is paused."""
+    handle = cli.client.schedules.trigger(name)
+    cli.print({"id": handle.id, "schedule": name}, handle.id)
+
+
+@schedule_command.command("delete")
+@click.argument("name")
+def schedule_delete(cli: GlobalOptions, *, name: str) -> None:
+    """Delete a schedule; the tasks that it has enqueued stay."""
+    cli.client.schedules.delete(name)
+    cli.print({"name": name, "deleted": True}, f"schedule {name} is deleted")
+
+
+def _print_warnings(cli: GlobalOptions, *views: ScheduleView) -> None:
+    for warning in dict.fromkeys(view.warning for view in views):
+        if warning and not cli.json:
+            print_text(f"coordq: {warning}", err=True)
+
+
+def _next_run(view: ScheduleView, next_runs: list[datetime]) -> str:
+    if view.paused:
+        return "it is paused"
+    return f"next run at {next_runs[0].isoformat(' ')}" if next_runs else "it has no more runs"

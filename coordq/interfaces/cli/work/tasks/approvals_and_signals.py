@@ -1,0 +1,90 @@
+"""`coordq approve`, `reject` and `signal`: continue tasks that wait for an answer."""
+
+from __future__ import annotations
+
+import click
+
+from coordq.base.durations import format_duration
+from coordq.base.wording import pluralize
+from coordq.interfaces.cli.click_base import CLICommand, option, option_group
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import note_number_as_text
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import user_name
+from coordq.interfaces.cli.task_arguments import parse_value
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.text_format import printable
+
+_answer_options = option_group(
+    click.argument("task_id", metavar="ID"),
+    click.argument("step", metavar="[STEP]", default=""),
+    option("--by NAME", "Who decided. Default: your user name."),
+    option("--note TEXT", "A comment for the handler.", default=""),
+    option("--key NAME", "Only this approval; NAME#2 is the second of that name.", default=""),
+)
+
+
+@click.command("approve", cls=CLICommand)
+@_answer_options
+@option("--value VALUE", "A value for the task, as in `coordq signal`.")
+def approve_command(
+    cli: GlobalOptions,
+    *,
+    task_id: str,
+    step: str,
+    by: str | None,
+    note: str,
+    key: str,
+    value: str | None,
+) -> None:
+    """Approve a task that waits for an approval.
+
+    ID is the id of the task, or the id of a flow whose STEP waits.
+    """
+    answer = None if value is None else parse_value(value)
+    by = user_name("") if by is None else by
+    cli.client.tasks.approve(task_id, step, by=by, note=note, value=answer, key=key)
+    note_number_as_text(cli, value)
+    _print_answer(cli, task_id, step, "approved", by)
+
+
+@click.command("reject", cls=CLICommand)
+@_answer_options
+def reject_command(
+    cli: GlobalOptions, *, task_id: str, step: str, by: str | None, note: str, key: str
+) -> None:
+    """Reject a task that waits for an approval.
+
+    ID is the id of the task, or the id of a flow whose STEP waits. The task fails, unless its
+    handler treats the rejection.
+    """
+    by = user_name("") if by is None else by
+    cli.client.tasks.reject(task_id, step, by=by, note=note, key=key)
+    _print_answer(cli, task_id, step, "rejected", by)
+
+
+def _print_answer(cli: GlobalOptions, task_id: str, step: str, answer: str, by: str) -> None:
+    subject = f"{printable(step)} of flow {task_id}" if step else task_id
+    fields = {"id": task_id, **({"step": step} if step else {}), "answer": answer, "by": by or None}
+    cli.print(fields, f"{subject} is {answer}")
+
+
+@click.command("signal", cls=CLICommand)
+@click.argument("name")
+@click.argument("value", required=False)
+@option("--ttl", "Keep it for later waits: each task gets it once.", type=DURATION, default=0)
+def signal_command(cli: GlobalOptions, *, name: str, value: str | None, ttl: float) -> None:
+    """Continue the tasks that wait for a signal.
+
+    NAME is the name of the signal. VALUE is passed to the tasks: JSON such as 3, true or
+    '{"amount": 0.50}' is parsed, but 1.10, 0.50 and 1e3 stay text. :=VALUE must be JSON, so :=0.50
+    is a number.
+    """
+    resumed = cli.client.tasks.signal(name, None if value is None else parse_value(value), ttl=ttl)
+    note_number_as_text(cli, value)
+    if not (resumed or ttl or cli.json):
+        print_text(
+            "coordq: no task waits for this signal: it is dropped. --ttl keeps it.", err=True
+        )
+    kept = f"; the signal is kept for {format_duration(round(ttl * 1000))}" if ttl else ""
+    cli.print({"name": name, "resumed": resumed}, f"{pluralize(resumed, 'task')} resumed{kept}")

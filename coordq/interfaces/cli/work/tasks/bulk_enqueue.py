@@ -1,0 +1,241 @@
+"""Enqueues a file of tasks, after checking every line of it.
+
+The file is read twice, so it may be larger than memory. Input from stdin goes into a temporary file
+first.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base.clock import monotonic
+from coordq.base.durations import format_duration
+from coordq.base.file_reader import read_lines
+from coordq.base.json_fields import read_json
+from coordq.base.wording import pluralize
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.task_options import apply_quorum, from_file
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.text_format import format_number
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.tasks.task_builder import Item, TaskBuilder
+
+BATCH_SIZE: Final = 500
+SHOWN_MAX: Final = 20
+"""Invalid lines that are shown; the others are counted."""
+IN_MEMORY_MAX: Final = 16 * 1024 * 1024
+_KEYS: Final = {"name", "args", "options"}
+
+
+@dataclass(slots=True)
+class CheckedFile:
+    """How many lines are valid, and the numbers and errors of the others."""
+
+    valid: int = 0
+    invalid: list[tuple[int, str]] = field(default_factory=list)
+
+    def errors(self) -> list[dict[str, Any]]:
+        """The invalid lines as JSON."""
+        return [{"line": number, "message": message} for number, message in self.invalid]
+
+
+@dataclass(frozen=True, slots=True)
+class LineParser:
+    """Parses lines into tasks, with the name and options that all of them share."""
+
+    name: str | None
+    options: dict[str, Any]
+    builder: TaskBuilder
+
+    def parse(self, line: bytes) -> Item:
+        """The task in a line. Raises InvalidInput or click.BadParameter."""
+        try:
+            value = read_json(line)
+        except (ValueError, RecursionError) as error:
+            raise InvalidArguments(f"it is not JSON: {error}") from error
+        if not isinstance(value, dict):
+            raise InvalidArguments("it is not a JSON object")
+        name, args, options = self._parts(value)
+        name, options = apply_quorum(name, options)
+        self.builder.build(name, args, options)
+        return name, args, options
+
+    def _parts(self, value: dict[str, Any]) -> tuple[str, Any, dict[str, Any]]:
+        if self.name is not None:
+            return self.name, value, self.options
+        unknown = sorted(value.keys() - _KEYS)
+        if unknown or "name" not in value:
+            problem = f"the key {unknown[0]!r} is unknown" if unknown else "it has no name"
+            raise InvalidArguments(
+                f'{problem}: write {{"name": ..., "args": {{...}}, "options": {{...}}}}'
+            )
+        own = value.get("options") or {}
+        if not isinstance(own, dict):
+            raise InvalidArguments("its options are not an object")
+        return value["name"], value.get("args"), {**self.options, **from_file(own)}
+
+
+def enqueue_file(
+    cli: GlobalOptions, path: str, *, name: str | None, options: dict[str, Any], skip_invalid: bool
+) -> None:
+    """Enqueue every line of a file, 500 in one call.
+
+    Raises InvalidInput, before enqueueing anything, when a line is invalid and `skip_invalid` is
+    not set. Prints how many lines were enqueued before it raises an error of the client.
+    """
+    from coordq.work.tasks.task_builder import TaskBuilder
+
+    with _open(path) as file:
+        client = cli.client
+        parser = LineParser(name, options, TaskBuilder(client.engine.shards))
+        example, common = apply_quorum(name or "any", options)
+        parser.builder.build(example, {}, common)  # raises errors of common options once
+        checked = _check(file, parser)
+        _report_invalid(checked, cli=cli, skip_invalid=skip_invalid)
+        file.seek(0)
+        start = monotonic()
+        created = _send(client, file, parser, checked, cli=cli)
+    _print_summary(cli, checked, created, monotonic() - start)
+
+
+@contextmanager
+def _open(path: str) -> Iterator[IO[bytes]]:
+    if path == "-":
+        with tempfile.SpooledTemporaryFile(IN_MEMORY_MAX) as copy:
+            for line in _lines(sys.stdin.buffer):
+                copy.write(line)
+            copy.seek(0)
+            yield copy
+        return
+    try:
+        file = Path(path).open("rb")  # noqa: SIM115 - closed below
+        if not file.seekable():
+            file.close()
+            raise InvalidInput(f"{path} cannot be read twice: pipe it in and use --file -.")
+    except (OSError, ValueError) as error:
+        if isinstance(error, CoordqError):
+            raise
+        reason = getattr(error, "strerror", None) or str(error)
+        raise InvalidInput(f"Cannot read {path!r}: {reason}.", file=path) from error
+    with file:
+        yield file
+
+
+def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
+    checked = CheckedFile()
+    for number, line in _numbered(file):
+        try:
+            parser.parse(line)
+        except (CoordqError, click.BadParameter) as error:
+            message = error.message if isinstance(error, click.BadParameter) else str(error)
+            checked.invalid.append((number, message))
+        else:
+            checked.valid += 1
+    return checked
+
+
+def _lines(file: IO[bytes]) -> Iterator[bytes]:
+    try:
+        yield from read_lines(file)
+    except ValueError as error:
+        raise InvalidInput(f"--file: {error}. Write one task on each line.") from error
+
+
+def _numbered(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """The lines that are not blank, with their numbers."""
+    return ((number, line) for number, line in enumerate(_lines(file), 1) if line.strip())
+
+
+def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: bool) -> None:
+    invalid = len(checked.invalid)
+    if not invalid:
+        return
+    if not cli.json:
+        for number, message in checked.invalid[:SHOWN_MAX]:
+            print_text(f"line {number}: {message}", err=True)
+        if invalid > SHOWN_MAX:
+            print_text(f"... and {format_number(invalid - SHOWN_MAX)} more", err=True)
+    if not skip_invalid:
+        lines = pluralize(checked.valid + invalid, "line")
+        raise InvalidInput(
+            f"{format_number(invalid)} of {lines} are invalid; nothing was enqueued. Correct them, "
+            "or skip them with --skip-invalid.",
+            invalid=checked.errors(),
+        )
+
+
+def _send(
+    client: Client, file: IO[bytes], parser: LineParser, checked: CheckedFile, *, cli: GlobalOptions
+) -> int:
+    """Enqueue the valid lines. Returns how many tasks were new."""
+    invalid = {number for number, _ in checked.invalid}
+    batch: list[Item] = []
+    sent, created, last = 0, 0, 0
+
+    def flush() -> int:
+        handles = client.tasks.enqueue_many(batch)
+        batch.clear()
+        return sum(handle.created for handle in handles)
+
+    with _progress_bar(checked.valid, cli=cli) as advance:
+        try:
+            for number, line in _numbered(file):
+                if number in invalid:
+                    continue
+                batch.append(parser.parse(line))
+                if len(batch) == BATCH_SIZE:
+                    created += flush()
+                    sent, last = sent + BATCH_SIZE, number
+                    advance(BATCH_SIZE)
+            created += flush() if batch else 0
+        except CoordqError:
+            tasks = pluralize(sent, "task")
+            print_text(f"coordq: enqueued {tasks}, up to line {last}, before this error:", err=True)
+            raise
+    return created
+
+
+@contextmanager
+def _progress_bar(total: int, *, cli: GlobalOptions) -> Iterator[Any]:
+    """A progress bar, if stderr is a terminal."""
+    if cli.json or not sys.stderr.isatty() or total <= BATCH_SIZE:
+        yield lambda _amount: None
+        return
+    from rich.progress import (
+        BarColumn,
+        MofNCompleteColumn,
+        Progress,
+        TextColumn,
+        TimeRemainingColumn,
+    )
+
+    from coordq.interfaces.cli.views.console import EscapingConsole
+
+    columns = (TextColumn("enqueueing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=EscapingConsole(stderr=True)) as progress:
+        task = progress.add_task("", total=total)
+        yield lambda amount: progress.advance(task, amount)
+
+
+def _print_summary(
+    cli: GlobalOptions, checked: CheckedFile, created: int, duration_s: float
+) -> None:
+    existing = checked.valid - created
+    text = f"enqueued {pluralize(created, 'task')} in {format_duration(duration_s * 1000)}"
+    text += f" ({format_number(checked.valid / duration_s)}/s)" if duration_s else ""
+    text += f", {format_number(existing)} existed already" if existing else ""
+    text += (
+        f", skipped {pluralize(len(checked.invalid), 'invalid line')}" if checked.invalid else ""
+    )
+    cli.print({"enqueued": created, "existing": existing, "invalid": checked.errors()}, text)

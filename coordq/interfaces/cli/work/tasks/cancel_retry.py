@@ -1,0 +1,105 @@
+"""`coordq cancel` and `coordq retry`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordq.errors import CoordqError, TaskNotFound
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.errors import PartialFailure, report
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
+from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.views.table import print_json, print_text
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+
+Outcome = tuple[str, dict[str, Any]]
+"""The result for one task, as text and as JSON."""
+
+
+@click.command("cancel", cls=CLICommand)
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@option("--reason TEXT", default="cancelled by request")
+@yes_option
+def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes: bool) -> None:
+    """Cancel tasks; running ones are interrupted.
+
+    The tasks that they have spawned are cancelled too, unless they are detached. The id of one
+    of RQ's jobs stops that job, if a coordq worker runs it.
+    """
+    if len(set(ids)) > 1:
+        confirm(f"Cancel {len(set(ids))} tasks?", yes=yes)
+
+    def cancel(client: Client, task_id: str) -> Outcome:
+        try:
+            with pointing_to_flow(client, task_id, "cancel"):
+                result = client.tasks.cancel(task_id, reason=reason)
+        except TaskNotFound as error:
+            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+
+            running = find_task_of_job(client, task_id, error, cancel=True)
+            result = client.tasks.cancel(running, reason=reason)
+        if result.requested:
+            text = f"running, cancellation requested from worker {result.worker}"
+        elif result.state == "cancelled":
+            text = "cancelled"
+        else:
+            text = f"already {result.state}, nothing was changed"
+        return text, {"state": result.state.value, "worker": result.worker}
+
+    _for_each(cli, ids, cancel)
+
+
+@click.command("retry", cls=CLICommand)
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
+    """Run failed, cancelled or scheduled tasks now, with all their attempts.
+
+    The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
+    failed or was stopped on a coordq worker.
+    """
+
+    def retry(client: Client, task_id: str) -> Outcome:
+        try:
+            state: str = client.tasks.retry(task_id).state.value
+        except TaskNotFound as error:
+            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+
+            if "flow" in error.facts:
+                state = client.flows.retry(task_id).state
+            else:
+                ended = find_task_of_job(client, task_id, error, cancel=False)
+                state = client.tasks.retry(ended).state.value
+        return state, {"state": state, "worker": None}
+
+    with printing_warnings(cli):
+        _for_each(cli, ids, retry)
+
+
+def _for_each(
+    cli: GlobalOptions, ids: Sequence[str], change: Callable[[Client, str], Outcome]
+) -> None:
+    """Change each task. Reports tasks that are not found or refuse, and goes on with the others."""
+    exit_code = 0
+    results: list[dict[str, Any]] = []
+    for task_id in dict.fromkeys(ids):
+        try:
+            text, fields = change(cli.client, task_id)
+        except CoordqError as error:
+            if error.exit_code not in {3, 5}:
+                raise
+            exit_code = max(exit_code, report(error, as_json=cli.json))
+            results.append({"id": task_id, "error": error.code})
+        else:
+            results.append({"id": task_id, **fields})
+            if not cli.json:
+                print_text((task_id, text))
+    if cli.json:
+        print_json(results)
+    if exit_code:
+        raise PartialFailure(exit_code)

@@ -1,0 +1,102 @@
+"""`coordq enqueue`."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+import coordq
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_options import (
+    arguments_options,
+    enqueue_options,
+    execution_options,
+    to_options,
+)
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.verdict import result_lines
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq enqueue echo text=hi --wait
+  coordq enqueue crawl url=https://example.org depth=2 tags:='["a"]' body=@page.html
+  coordq enqueue crawl --file urls.jsonl --queue slow --priority low
+"""
+
+
+@click.command("enqueue", cls=CLICommand, epilog=_EXAMPLES)
+@click.argument("name", required=False)
+@arguments_options
+@option("--wait", "Wait for the result and print it.", is_flag=True)
+@option("--wait-timeout", "Wait for this time at most.", type=DURATION)
+@option(
+    "--file FILE",
+    "Enqueue a task for each line of JSON, - for stdin. With NAME, a line holds the "
+    "arguments; without it, an object with name, args and options.",
+)
+@option("--skip-invalid", "With --file: skip invalid lines.", is_flag=True)
+@execution_options
+@enqueue_options
+def enqueue_command(
+    cli: GlobalOptions,
+    *,
+    name: str | None,
+    pairs: tuple[str, ...],
+    args: str | None,
+    wait: bool,
+    wait_timeout: float | None,
+    file: str | None,
+    skip_invalid: bool,
+    **chosen: Any,
+) -> None:
+    """Enqueue a task, or a file of tasks.
+
+    NAME is the name of the task. KEY=VALUE is an argument, whose type the handler's hint decides.
+    Without a hint, JSON such as 3, true or [1] is parsed, but 1.10, 0.50 and 1e3 stay text.
+    KEY:=VALUE must be JSON, as in amount:=0.50. KEY=@FILE reads the value from a file.
+    """
+    options = to_options(chosen)
+    if file is not None:
+        if pairs or args is not None or wait or wait_timeout or "id" in options:
+            raise click.UsageError("--file cannot be combined with arguments, --id or --wait.")
+        from coordq.interfaces.cli.work.tasks.bulk_enqueue import enqueue_file
+
+        enqueue_file(cli, file, name=name, options=options, skip_invalid=skip_invalid)
+        _print_server(cli)
+        return
+    if name is None:
+        raise click.UsageError("Missing argument 'NAME': which task?")
+    if skip_invalid:
+        raise click.UsageError("--skip-invalid needs --file.")
+    arguments, options = read_arguments(pairs, args, options)
+    handle = _enqueue(cli, name, arguments, options)
+    _print_server(cli)
+    for key, _, text in (pair.partition("=") for pair in pairs):
+        note_number_as_text(cli, text, key)
+    answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
+    if wait or wait_timeout is not None:
+        with explaining_wait(cli, why_task_waits, handle.id):
+            result = handle.result(wait_timeout)
+        cli.print({**answer, "result": result}, *result_lines(result))
+        return
+    if not handle.created and not cli.json:
+        print_text("coordq: a task with this key or id exists already; this is its id.", err=True)
+    cli.print(answer, handle.id)
+
+
+def _enqueue(
+    cli: GlobalOptions, name: str, args: Any, options: dict[str, Any]
+) -> coordq.TaskHandle[Any]:
+    api = cli.client.verdicts if "quorum" in options else cli.client.tasks
+    return api.enqueue(name, args, **options)
+
+
+def _print_server(cli: GlobalOptions) -> None:
+    """Name the Redis in use: a task in another one than the workers' waits for ever."""
+    if not cli.json:
+        print_text(f"coordq: Redis {cli.client.engine.address}", err=True)

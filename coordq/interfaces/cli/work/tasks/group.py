@@ -1,0 +1,24 @@
+"""`coordq task`: the commands for tasks that are not needed every day."""
+
+from __future__ import annotations
+
+from coordq.interfaces.cli.click_base import CLIGroup
+from coordq.interfaces.cli.work.claims import beat_command, claim_command, finish_command
+from coordq.interfaces.cli.work.tasks.events import events_command
+from coordq.interfaces.cli.work.tasks.list_show import logs_command
+from coordq.interfaces.cli.work.tasks.progress import progress_command
+
+task_command = CLIGroup(
+    "task",
+    help="Follow the logs and progress of tasks, and run tasks from a shell.",
+    epilog="The everyday commands have no group: coordq enqueue, list, show, result, why, cancel "
+    "and retry.",
+    commands=[
+        logs_command,
+        progress_command,
+        events_command,
+        claim_command,
+        beat_command,
+        finish_command,
+    ],
+)

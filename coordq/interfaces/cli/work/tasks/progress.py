@@ -1,0 +1,77 @@
+"""`coordq task progress`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.errors import FlowNotFound, TaskNotFound
+from coordq.interfaces.cli.click_base import CLICommand
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import live_options
+from coordq.interfaces.cli.views.progress import Bar, draw, flow_bars, task_bars
+from coordq.interfaces.cli.views.table import on_terminal, print_json, print_text
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.flows.status.progress import FlowProgress
+    from coordq.work.tasks.model import Task
+
+INTERVAL_MIN_S: Final = 0.2
+FLOWS_SHOWN: Final = 10
+TASKS_SHOWN: Final = 30
+_EMPTY: Final = "No flow and no task is running."
+
+
+@click.command("progress", cls=CLICommand)
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@live_options
+def progress_command(
+    cli: GlobalOptions, *, ids: tuple[str, ...], interval: float, once: bool
+) -> None:
+    """Show the progress of flows and tasks, live.
+
+    IDs are of flows or tasks; without any, all running ones are shown. Press q to end.
+    """
+    if cli.json:
+        flows, tasks = _find(cli.client, ids)
+        print_json({"flows": flows, "tasks": tasks})
+        return
+
+    def bars() -> list[Bar]:
+        flows, tasks = _find(cli.client, ids)
+        return [bar for flow in flows for bar in flow_bars(flow)] + task_bars(tasks)
+
+    if on_terminal() and not once:
+        from coordq.interfaces.cli.views.live import watch
+
+        every_s = max(INTERVAL_MIN_S, interval)
+        watch(lambda: draw(bars(), empty=_EMPTY), every_s=every_s, screen=False)
+        return
+    for text in [bar.text() for bar in bars()] or [_EMPTY]:
+        print_text(text)
+
+
+def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], list[Task]]:
+    """The flows and tasks to show. Raises TaskNotFound for an id that neither has."""
+    if not ids:
+        running = client.flows.list(state="running", limit=FLOWS_SHOWN)
+        return [client.flows.progress(flow.id) for flow in running], list(_single_tasks(client))
+    flows, tasks = [], []
+    for one in ids:
+        try:
+            flows.append(client.flows.progress(one))
+        except FlowNotFound:
+            tasks.append(client.tasks.get(one))
+    return flows, tasks
+
+
+def _single_tasks(client: Client) -> Iterator[Task]:
+    """Running tasks that do not belong to a flow."""
+    for task in client.tasks.list(state="running", limit=TASKS_SHOWN):
+        if not task.spec.flow:
+            with suppress(TaskNotFound):  # it has ended since, and its record was not kept
+                yield client.tasks.get(task.id)

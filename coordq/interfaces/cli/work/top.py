@@ -1,0 +1,51 @@
+"""`coordq top`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLICommand
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import live_options
+from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
+from coordq.interfaces.cli.views.table import on_terminal, print_json, print_table, print_text
+from coordq.interfaces.cli.views.tasks import (
+    QUEUE_COLUMNS,
+    WORKER_COLUMNS,
+    queue_rows,
+    summary_line,
+    worker_rows,
+)
+
+INTERVAL_MIN_S: Final = 0.1
+
+
+@click.command("top", cls=CLICommand)
+@live_options
+def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
+    """Show the leader, queues and workers, live.
+
+    The queue rq:NAME also counts the jobs that wait in RQ's queue NAME. Press q to end.
+    """
+    if on_terminal() and not once and not cli.json:
+        from coordq.interfaces.cli.views.live import TerminalDashboard, watch
+
+        watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
+        return
+
+    from coordq.integrations.rq.views._sync.listing import add_backlog
+
+    engine = cli.client.engine
+    stats = add_backlog(engine, cli.client.stats())
+    fleet = cli.client.fleet.status()
+    if cli.json:
+        print_json({**stats.to_json(), "fleet": fleet})
+        return
+    for line in fleet_lines(fleet):
+        print_text(line.text)
+    print_text(summary_line(stats), "")
+    print_table(QUEUE_COLUMNS, queue_rows(stats.queues))
+    print_text("")
+    print_table(WORKER_COLUMNS, worker_rows(stats.workers, worker_notes(fleet)))

@@ -1,0 +1,102 @@
+"""`coordq worker`."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import option
+from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
+from coordq.interfaces.cli.rq.worker_options import (
+    CommandWithRQAliases,
+    rq_options,
+    take_rq_settings,
+    url_for_rq,
+)
+from coordq.interfaces.cli.shared_options import process_options, worker_targets
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq worker ./workers --processes 4
+  coordq worker app.tasks:agent --queues critical:5,default --reload
+  coordq worker --rq high,default --processes 4
+"""
+
+_FIELDS: Final = {
+    "label": "labels",
+    "heartbeat_interval": "beat_s",
+    "max_tasks_per_child": "max_tasks",
+    "lease": "lease_s",
+    "max_rss": "max_rss_mb",
+    "drain_timeout": "drain_timeout_s",
+    "stall_after": "stall_after_s",
+}
+"""Fields of the settings whose names differ from the options."""
+
+
+@click.command("worker", cls=CommandWithRQAliases, epilog=_EXAMPLES)
+@click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
+@option("--processes -p", "Number of child processes.", type=int, default=1)
+@option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
+@option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)
+@option(
+    "--queues -q",
+    "Queues with weights, such as a,b:3. Default: all queues that the targets use.",
+    type=QUEUES,
+    default=(),
+)
+@option("--label", "Metadata shown in lists.", multiple=True, type=PAIR)
+@option("--heartbeat-interval", "Time between heartbeats.", type=DURATION, default="2s")
+@option(
+    "--lease",
+    "Other workers take over its tasks after this time without a heartbeat. Default: five "
+    "heartbeat intervals.",
+    type=DURATION,
+    default=0.0,
+)
+@option("--burst -b", "End when no task can start.", is_flag=True)
+@option("--reload", "Restart the child processes when a file changes.", is_flag=True)
+@option("--max-tasks-per-child N", "Restart a child process after N tasks.", type=int, default=0)
+@option("--max-rss MB", "Restart a child process above this memory.", type=float, default=0.0)
+@option("--drain-timeout", "How long tasks may finish after SIGTERM.", type=DURATION, default="30s")
+@option(
+    "--stall-after",
+    "Report an event loop that is blocked for this time.",
+    type=DURATION,
+    default="10s",
+)
+@option(
+    "--stall-policy",
+    "kill: also end its process after twice that time.",
+    choices=("report", "kill"),
+    default="report",
+)
+@rq_options
+@consensus_option
+@process_options
+def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:
+    """Start a worker that runs tasks.
+
+    TARGETS are the files, folders or modules that define agents, optionally with :object. The
+    default is ./workers. The first SIGTERM or Ctrl-C lets running tasks finish; the second one
+    interrupts them, and other workers run them again.
+
+    With --rq it runs the jobs of RQ's queues instead, in place of `rq worker`: one at a time in
+    each process.
+    """
+    from coordq.work.worker.settings import WorkerSettings
+    from coordq.work.worker.worker import run_worker
+
+    export_consensus_url(cli)
+    rq = take_rq_settings(options, targets)
+    fields = {_FIELDS.get(name, name): value for name, value in options.items()}
+    fields["labels"] = dict(fields["labels"])
+    if rq is None:
+        fields |= {"targets": worker_targets(targets), "url": cli.url}
+    else:
+        fields |= {"targets": (), "url": url_for_rq(cli), "rq": rq}
+    settings = WorkerSettings(namespace=cli.namespace, **fields)
+    raise click.exceptions.Exit(run_worker(settings))

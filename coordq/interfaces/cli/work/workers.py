@@ -1,0 +1,113 @@
+"""`coordq fleet workers` and `coordq stats`."""
+
+from __future__ import annotations
+
+import click
+
+from coordq.interfaces.cli.click_base import CLICommand, CLIGroup
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.views.rates import NO_SUPERVISOR, rate_lines, worker_notes
+from coordq.interfaces.cli.views.table import (
+    on_terminal,
+    print_fields,
+    print_json,
+    print_table,
+    print_text,
+)
+from coordq.interfaces.cli.views.tasks import (
+    QUEUE_COLUMNS,
+    QUEUE_COUNTERS,
+    WORKER_COLUMNS,
+    queue_rows,
+    worker_rows,
+)
+from coordq.interfaces.cli.views.text_format import format_number
+
+
+@click.group("workers", cls=CLIGroup, invoke_without_command=True)
+@click.pass_context
+def workers_command(ctx: click.Context, cli: GlobalOptions) -> None:
+    """List, drain and stop workers.
+
+    Without a command, it lists them.
+    """
+    if ctx.invoked_subcommand is None:
+        _print_workers(cli)
+
+
+@workers_command.command("list")
+def workers_list(cli: GlobalOptions) -> None:
+    """List the running workers."""
+    _print_workers(cli)
+
+
+@workers_command.command("drain")
+@click.argument("name")
+def workers_drain(cli: GlobalOptions, *, name: str) -> None:
+    """Let a worker finish its running tasks and end."""
+    cli.client.workers.drain(name)
+    _print_sent(cli, name, "drain", "it finishes its running tasks and ends")
+
+
+@workers_command.command("stop")
+@click.argument("name")
+@yes_option
+def workers_stop(cli: GlobalOptions, *, name: str, yes: bool) -> None:
+    """Stop a worker; its running tasks are interrupted and run elsewhere."""
+    confirm(f"Stop worker {name!r} and interrupt its running tasks?", yes=yes)
+    cli.client.workers.stop(name)
+    _print_sent(cli, name, "stop", "it releases its running tasks and ends")
+
+
+@workers_command.command("dump-stacks")
+@click.argument("name")
+def workers_dump_stacks(cli: GlobalOptions, *, name: str) -> None:
+    """Write the stack traces of all threads of a worker to its stderr."""
+    cli.client.workers.dump_stacks(name)
+    _print_sent(cli, name, "dump-stacks", "it writes its stack traces to its stderr")
+
+
+def _print_sent(cli: GlobalOptions, name: str, command: str, effect: str) -> None:
+    cli.print({"worker": name, "command": command}, f"sent to worker {name}: {effect}")
+
+
+def _print_workers(cli: GlobalOptions) -> None:
+    from coordq.work.tasks.queues.calls import WorkerView
+
+    workers, status = cli.client.workers.list(), cli.client.fleet.status()
+    notes, listed = worker_notes(status), {worker.name for worker in workers}
+    workers += [  # they run too, but Redis has no info of them
+        WorkerView(one.name, one.silence_ms, {"state": "cut-off", "zone": one.zone})
+        for one in status.workers
+        if one.health == "cut-off" and one.name not in listed
+    ]
+    if cli.json:
+        health = {name: {"health": notes[name][0]} for name in notes}
+        print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])
+    else:
+        print_table(WORKER_COLUMNS, worker_rows(workers, notes), empty="There are no workers.")
+
+
+@click.command("stats", cls=CLICommand)
+def stats_command(cli: GlobalOptions) -> None:
+    """Show totals of tasks and workers, and rates."""
+    stats = cli.client.stats()
+    fleet = cli.client.fleet.status()
+    namespace = cli.client.namespace
+    if cli.json:
+        rates = {key: value for key, value in fleet.rates.items() if key != "workers"}
+        print_json({"namespace": namespace, **stats.to_json(), "rates": rates})
+        return
+    totals = {name: sum(map(count, stats.queues)) for name, count in QUEUE_COUNTERS.items()}
+    totals |= {"dead letters": stats.dead_letters, "workers": len(stats.workers)}
+    print_fields(
+        [
+            ("namespace", namespace),
+            *((name, format_number(amount)) for name, amount in totals.items()),
+            ("rates", "; ".join(rate_lines(fleet.rates)) or NO_SUPERVISOR),
+        ]
+    )
+    if on_terminal() and stats.queues:
+        print_text("")
+        print_table(QUEUE_COLUMNS, queue_rows(stats.queues))

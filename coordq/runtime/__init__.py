@@ -1,1 +1,0 @@
-"""The processes of coordq: workers and their children, supervisors, spawners."""

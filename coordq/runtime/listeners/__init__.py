@@ -1,1 +1,0 @@
-"""Runs agents' listeners in a worker's child processes: receives messages, and settles them."""

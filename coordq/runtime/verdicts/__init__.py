@@ -1,1 +1,0 @@
-"""The processes behind a verdict: judges, and the collector that runs in every worker."""

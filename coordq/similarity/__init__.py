@@ -1,1 +1,0 @@
-"""The similarity of texts: words, vectors, embedders and guards, without I/O."""

@@ -1,1 +1,0 @@
-"""Shared plans and memory: their rules and their calls, without I/O."""

@@ -1,1 +1,0 @@
-"""The memory of agents: entries, tiers and ranking."""

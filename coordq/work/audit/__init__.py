@@ -1,1 +1,0 @@
-"""Finds indexes and counters that disagree with the records of tasks."""

@@ -1,0 +1,1 @@
+"""Tasks that an agent claims and runs itself, without a worker."""

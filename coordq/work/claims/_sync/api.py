@@ -1,0 +1,296 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""A task that an agent outside workers has claimed with `client.tasks.claim`."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import parse_object, read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine._sync.api_base import APIBase
+from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
+from coordq.work.claims._sync.claim_next import claim_next, from_token
+from coordq.work.claims.calls import ClaimStatus, renew_claim
+from coordq.work.claims.model import check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.limits.model import check_units
+from coordq.work.tasks import arguments
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.calls.task_data import append_output
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.progress import Progress, make_progress, read_progress
+from coordq.work.tasks.shards._sync.api import flush_outboxes
+from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.coordination.memory._sync.api import MemoryAPI
+    from coordq.coordination.memory.model import MemoryEntry
+    from coordq.work.claims.model import HeldClaim
+COUNTED_MS: Final = 600_000
+"""For so long Redis knows that a run was added to its agent's totals."""
+_BACK_IN_QUEUE: Final = (TaskState.READY, TaskState.SCHEDULED)
+_log = logging.getLogger("coordq.client")
+
+
+class ClaimedTask(APIBase):
+    """A task that the caller runs itself. Call `beat` or `progress` a few times in each lease.
+
+    Every method raises TaskCancelled when the task was cancelled, and StaleClaim when the claim
+    was taken back, has passed a timeout of its task, or has ended otherwise. Stop working then;
+    nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect;
+    one with another result, error or outcome raises StaleClaim, and the first stays.
+    """
+
+    def __init__(self, client: Client, held: HeldClaim) -> None:
+        super().__init__(client.engine)
+        self._held = held
+        self._client = client
+        self.claim = held.claim
+        """Its `spec` has the options of the task."""
+        self.me = held.claimant
+        self.id = held.claim.id
+        self.name = held.claim.name
+        self.args: dict[str, Any] = read_json(held.claim.args)
+        """With the results of other tasks filled in."""
+        self.attempt = held.claim.attempt
+        """From 1."""
+        self.fence = held.claim.fence
+        """Greater with each claim: a resource that remembers it can refuse an earlier holder."""
+        self.token = held.token
+        """Names the claim for `client.tasks.claimed`, `coordq task beat` and `finish`."""
+
+    @property
+    def memory(self) -> MemoryAPI:
+        """`client.memory` with `me` as author. Searches include the scope of that agent."""
+        return self._client.memory.using(me=self.me)
+
+    def beat(self, lease: float | timedelta | None = None) -> None:
+        """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
+        self._renew(self._held.lease_ms if lease is None else check_lease(lease))
+
+    def progress(
+        self,
+        done: float,
+        total: float | None = None,
+        message: str = "",
+        *,
+        unit: str = "",
+        blockers: Collection[str] = (),
+        remaining: float | timedelta | None = None,
+    ) -> list[MemoryEntry]:
+        """Reports progress as `ctx.progress` does, and renews the lease.
+
+        Returns what may help against the blockers, see `client.memory.solutions`.
+        Raises InvalidInput, and RedisFull after the lease was renewed.
+        """
+        report = make_progress(
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+        )
+        self.beat()
+        if not self._engine.run(append_output(self.claim.key, progress=report.to_json())):
+            raise claim_lost(self.id)
+        return self.memory._for_blockers(report.blockers) if report.blockers else []  # noqa: SLF001
+
+    def blocked(self, *blockers: str) -> list[MemoryEntry]:
+        """Reports blockers like `progress`, and keeps the rest of the last report."""
+        details = self._engine.run(get_task(self.id))
+        last = read_progress(details.task.progress) or Progress(0)
+        return self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
+
+    def finish(self, result: Any = None, *, cost: float | None = None) -> None:
+        """Ends the task with a result: JSON of up to 1 MiB.
+
+        cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
+
+        Raises InvalidInput (invalid-value), PayloadTooLarge and InvalidInput (invalid-limit); the
+        claim is then still held.
+        """
+        outcome = self._outcome("succeeded", dump_result(self.claim, result))
+        self._end(outcome, cost, (TaskState.SUCCEEDED,))
+
+    def fail(
+        self,
+        error: str | BaseException,
+        *,
+        retry: bool = True,
+        delay: float | timedelta | None = None,
+        cost: float | None = None,
+    ) -> bool:
+        """Ends this attempt with an error. Returns whether the task is retried.
+
+        It becomes a dead letter after its last attempt, or with retry=False.
+        delay: seconds until the retry. Default: by the task's backoff. cost: as for `finish`.
+        """
+        if not isinstance(error, str | BaseException):
+            raise InvalidOption(f"error={error!r:.60}: give text or an exception.", option="error")
+        if not isinstance(retry, bool):
+            raise InvalidOption(f"retry={retry!r:.60}: give True or False.", option="retry")
+        if delay is not None and not retry:
+            raise InvalidOption("A task that is not retried takes no delay.", option="delay")
+        cause = Exception(error) if isinstance(error, str) else error
+        if retry:
+            delay_s = None if delay is None else to_seconds("delay", delay)
+            outcome = self._failed_attempt(error_body(cause, "exception"), delay_s)
+        else:
+            outcome = self._outcome("failed", error_body(cause, "rejected"))
+        is_retried = outcome.kind == "retry"
+        self._end(outcome, cost, _BACK_IN_QUEUE if is_retried else (TaskState.FAILED,))
+        return is_retried
+
+    def release(self, delay: float | timedelta = 0) -> None:
+        """Gives the task back without spending an attempt: at once, or after `delay` seconds."""
+        delay_s = to_seconds("delay", delay)
+        outcome = self._outcome("snooze" if delay_s else "release", b"", delay_s)
+        self._end(outcome, None, _BACK_IN_QUEUE)
+
+    def _outcome(self, kind: str, body: bytes, delay_s: float = 0) -> TaskOutcome:
+        if kind in {"failed", "retry"}:  # a released task keeps the error of an earlier claim
+            body = b'%b,"fence":%d}' % (body[:-1], self.claim.fence)
+        return TaskOutcome(kind, self.id, self.claim.fence, body, round(delay_s * 1000))
+
+    def _failed_attempt(self, body: bytes, delay_s: float | None = None) -> TaskOutcome:
+        spec, attempt = self.claim.spec, self.claim.attempt
+        if attempt >= (spec.max_attempts or MAX_ATTEMPTS):
+            return self._outcome("failed", body)
+        if delay_s is None:
+            delay_s = (spec.backoff or Backoff()).delay(attempt)
+        return self._outcome("retry", body, delay_s)
+
+    def _end(
+        self, outcome: TaskOutcome, cost: float | None, leads_to: Collection[TaskState]
+    ) -> None:
+        units = None if cost is None else check_units("cost", cost)
+        status = self._renew(self._held.lease_ms, leads_to, units)
+        if status.verdict == "ended":
+            _check_repeat(outcome, status)
+            return
+        if not self._commit(replace(outcome, units=units)):
+            # Either the reply was lost, or another process with the token came first.
+            _check_repeat(outcome, self._renew(self._held.lease_ms, leads_to))
+        self._count(outcome, status.ran_ms)
+
+    def _renew(
+        self, lease_ms: int, may_be: Collection[TaskState] = (), units: float | None = None
+    ) -> ClaimStatus:
+        """Raises unless the run may go on, or has left its task in one of these states."""
+        task_id = self.id
+        status = self._engine.run(renew_claim(self.claim.key, lease_ms))
+        if status is None:
+            raise claim_lost(task_id)
+        if status.verdict == "held" or status.state in may_be:
+            return status
+        why = f"the task is {status.state.value} now"
+        if status.verdict != "ended":
+            outcome, why = self._stopped(status.verdict)
+            self._commit(replace(outcome, units=units))
+            self._count(outcome, status.ran_ms)
+        if status.verdict == "cancelled" or status.state is TaskState.CANCELLED:
+            raise TaskCancelled(f"Task {task_id} was cancelled: stop working on it.", id=task_id)
+        raise StaleClaim(
+            f"The claim of task {task_id} has ended: {why}. Stop working on it.", id=task_id
+        )
+
+    def _stopped(self, reason: str) -> tuple[TaskOutcome, str]:
+        if reason == "timeout":
+            why = f"it ran longer than its timeout of {format_duration(self.claim.spec.timeout_ms)}"
+            return self._failed_attempt(error_body(TimedOut(why), reason)), why
+        if reason == "deadline":
+            why = "its total timeout passed while it ran"
+            return self._outcome("failed", error_body(TotalTimeoutExceeded(why), reason)), why
+        why = f"cancelled while it ran on {self.me}"
+        return self._outcome("cancelled", error_body(Cancelled(why), reason)), why
+
+    def _commit(self, outcome: TaskOutcome) -> bool:
+        """Returns False if the claim had an outcome before."""
+        shard = shard_of(outcome.id)
+        done = self._engine.run(finish(shard, [outcome]))
+        if done.verdicts[0] == "stale":
+            raise claim_lost(outcome.id)
+        if self._shards > 1:
+            with suppress(RedisUnreachable):  # the next claim tries again
+                flush_outboxes(self._engine, shard)
+        return done.verdicts[0] == "ok"
+
+    def _count(self, outcome: TaskOutcome, ran_ms: int) -> None:
+        if outcome.kind not in {"succeeded", "failed", "retry"}:
+            return
+        succeeded = int(outcome.kind == "succeeded")
+        counts = {self.me: AgentTotals(succeeded, 1 - succeeded, ran_ms)}
+        try:
+            self._engine.run(add_agent_totals(self.claim.key, counts, {}, keep_ms=COUNTED_MS))
+        except CoordqError as error:  # the outcome is stored, so the caller must not see a failure
+            _log.warning("task %s is not counted for %s: %s", outcome.id, self.me, error)
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns what `coordq task claim --json` prints."""
+        spec = self.claim.spec
+        return {
+            "token": self.token,
+            "id": self.id,
+            "name": self.name,
+            "queue": spec.queue,
+            "attempt": self.attempt,
+            "fence": self.fence,
+            "me": self.me,
+            "lease_ms": self._held.lease_ms,
+            "timeout_ms": spec.timeout_ms or None,
+            "headers": spec.headers,
+            "args": self.args,
+        }
+
+    def __repr__(self) -> str:
+        return f"ClaimedTask({self.id!r}, me={self.me!r})"
+
+
+def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:
+    """Raises StaleClaim unless this is the outcome that the claim has stored."""
+    if outcome.kind == "succeeded":
+        what, is_same = "with another result", _same_json(outcome.body, status.outcome)
+    else:
+        given, stored = parse_object(outcome.body), parse_object(status.outcome)
+        if stored.get("fence") != outcome.fence:
+            stored = {}
+        what = "with another error" if given else "with an error"
+        what = what if stored else "without an error"
+        is_same = all(given.get(key) == stored.get(key) for key in ("type", "message", "reason"))
+    if not is_same:
+        raise StaleClaim(
+            f"The claim of task {outcome.id} has already ended {what}. That outcome stays, and "
+            f"this one was not stored. See `coordq show {outcome.id}`.",
+            id=outcome.id,
+        )
+
+
+def _same_json(first: bytes, second: bytes) -> bool:
+    """Ignores the order of keys. Unlike `==` on the values, it tells 1 from true."""
+    try:
+        return len({json.dumps(read_json(one), sort_keys=True) for one in (first, second)}) == 1
+    except READ_ERRORS:
+        return False
+
+
+def claim_task(
+    client: Client, me: str, wait: float | timedelta | None, **fit: Any
+) -> ClaimedTask | None:
+    """Claims the most urgent task that fits, for `client.tasks.claim`."""
+    claimant = make_claimant(me, **fit)
+    held = claim_next(client.engine, claimant, arguments.timeout("wait", wait))
+    return None if held is None else ClaimedTask(client, held)
+
+
+def resume_claim(client: Client, token: str) -> ClaimedTask:
+    """Returns the claimed task of a token, for `client.tasks.claimed`."""
+    return ClaimedTask(client, from_token(client.engine, token))

@@ -1,0 +1,285 @@
+# Generated from ../claim_next.py by scripts/generate_sync_client.py: do not edit.
+"""Claims the next task that fits an agent outside workers.
+
+Redis chooses the task, by the same script as for workers, so claimants never compete for one. A
+fleet may have no worker or supervisor, so a claimant also does what tasks need of them: it takes
+back expired claims, promotes what is due, and runs the built-in steps of flows.
+
+Finds the agents outside workers that are at work, for statistics and explanations.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from typing import Any, Final
+from uuid import uuid4
+
+from coordq.base import clock
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS, read_each
+from coordq.engine import agent_keys, keys
+from coordq.engine.call import blocking
+from coordq.engine.sync_engine import Engine
+from coordq.errors import (
+    Conflict,
+    CoordqError,
+    InvalidArguments,
+    InvalidOption,
+    QueueFull,
+    RedisFull,
+    RedisUnreachable,
+    Refused,
+    StaleClaim,
+    TooFewAnswers,
+    UnrecognizedData,
+    is_error,
+)
+from coordq.work.claims.calls import (
+    FLOW_STEPS,
+    ROUTES_PAGE,
+    Claimant,
+    ClaimStatus,
+    list_external_claims,
+    list_ready_routes,
+    read_claimant,
+    renew_claim,
+    routes_of,
+)
+from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_result
+from coordq.work.flows.resolve_inputs import resolve
+from coordq.work.tasks.builtin_names import SYNTHESIZE
+from coordq.work.tasks.calls.claim import (
+    LEASE_MS,
+    Claim,
+    ClaimRequest,
+    ClaimResult,
+    claim,
+    join_routes,
+    read_route,
+)
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.model import unrecognized_record
+from coordq.work.tasks.shards._sync.api import flush_outboxes
+from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
+from coordq.work.tasks.stored_error import error_body
+
+POLL_S: Final = 0.25
+"""A claimant that waits looks so often for what no marker announces."""
+ROUTES_MAX: Final = 16
+"""Routes per queue in one claim. Each costs the script a lookup, and may wake other claimants."""
+IDLE_MS: Final = 5000
+"""For so long after it has asked for a task, a claimant may be preferred to others."""
+RECLAIM_MAX: Final = 100
+"""As many expired leases as tasks/list_ready_routes looks at."""
+FULL_DELAY_MS: Final = 1000
+"""A built-in step that found no room is tried again after so long."""
+MARKERS_MAX: Final = 500
+ROUNDS_MAX: Final = 100
+"""Claims on one shard that may give nothing to return, before the next shard has its turn."""
+_FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
+"""Errors of one task, which no retry repairs."""
+_TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
+
+
+def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> HeldClaim | None:
+    """Claims a task, or returns None after `wait_s` seconds without one. None: without limit."""
+    deadline = monotonic() + (math.inf if wait_s is None else wait_s)
+    first = random.randrange(engine.shards)
+    while True:
+        for shard in (*range(first, engine.shards), *range(first)):
+            found = _claim_on_shard(engine, shard, claimant)
+            if found is not None:
+                return HeldClaim(found, claimant.name, claimant.lease_ms)
+        left_s = deadline - monotonic()
+        if left_s <= 0:
+            return None
+        first = (first + 1) % engine.shards  # who takes a marker must look at that shard first
+        _wait_for_marker(engine, first, claimant, min(left_s, POLL_S))
+
+
+def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: float) -> None:
+    root = keys.root(engine.namespace, shard)
+    known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    routes = filter(claimant.serves, (*claimant.names, *FLOW_STEPS, *map(read_route, known)))
+    markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
+    words = ("BZPOPMIN", *islice(markers, MARKERS_MAX), blocking(block_s))
+    with waiting():
+        engine.execute(shard, *words, timeout_s=block_s)
+
+
+def _claim_on_shard(engine: Engine, shard: int, claimant: Claimant) -> Claim | None:
+    in_vain: set[tuple[str, str]] = set()
+    for _ in range(ROUNDS_MAX):
+        ready = set(servable(engine, shard, claimant))
+        if ready <= in_vain:
+            break
+        result = _grant(engine, shard, claimant, {route for _, route in ready})
+        if result.claims and (found := _prepare(engine, result.claims[0])):
+            return found
+        in_vain = set() if result.claims or result.more else ready
+    return None
+
+
+def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, str]]:
+    """Returns queue and route of the most urgent ready tasks that fit the claimant."""
+    ready = engine.run(list_ready_routes(shard, claimant))
+    if ready.has_preference:
+        _report_idle(engine, shard, claimant)
+    if ready.has_expired_leases or ready.has_due or ready.has_outbox:
+        if ready.has_expired_leases:
+            engine.run(reclaim_expired(shard, limit=RECLAIM_MAX))
+        if ready.has_due:
+            engine.run(promote_due(shard))
+        if engine.shards > 1:
+            with suppress(RedisUnreachable):
+                flush_outboxes(engine, shard)
+        ready = engine.run(list_ready_routes(shard, claimant))
+    found: list[tuple[str, str]] = []
+    for queue, page in ready.routes.items():
+        index = keys.ready_index(keys.root(engine.namespace, shard), queue)
+        start, has_more = len(page), len(page) == ROUTES_PAGE // len(ready.routes)
+        routes = list(islice(filter(claimant.serves, page), ROUTES_MAX))
+        while has_more and not routes:
+            lists = engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
+            start, has_more = start + len(lists), len(lists) == ROUTES_PAGE
+            routes = list(islice(filter(claimant.serves, routes_of(lists)), ROUTES_MAX))
+        found += [(queue, route) for route in routes]
+    return found
+
+
+def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:
+    """Says which tasks worse agents should leave to this one; see lua/lib/claim_preference.lua."""
+    root = keys.root(engine.namespace, shard)
+    known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    names = ("*",) if claimant.takes_any else claimant.names
+    routes = (*names, *filter(claimant.serves, map(read_route, known)))
+    text = f" {' '.join(claimant.queues)} \n{join_routes(routes)}"
+    with suppress(RedisFull):
+        key = agent_keys.claim_idle(root, claimant.name)
+        engine.execute(shard, "SET", key, text, "PX", IDLE_MS)
+
+
+def _grant(engine: Engine, shard: int, claimant: Claimant, routes: Collection[str]) -> ClaimResult:
+    nonce = uuid4().hex  # also in the name: threads and processes may claim as one agent
+    queues, served = " ".join(claimant.queues), join_routes(routes)
+    request = ClaimRequest(f"{claimant.name}:{nonce}", nonce, 1, queues, served, claimant.lease_ms)
+    result = engine.run(claim(shard, request))
+    if result.permit_requests:
+        verdicts = engine.run(grant_permits(result.permit_requests))
+        permitted = engine.run(claim_permitted(shard, request, verdicts))
+        if permitted.claims:
+            return permitted
+    return result
+
+
+def _prepare(engine: Engine, granted: Claim) -> Claim | None:
+    """Returns the claim with its inputs; ends built-in steps and tasks that nobody could run."""
+    delay_ms = 0
+    try:
+        ready = with_inputs(engine, granted)
+        if ready.name not in FLOW_STEPS:
+            return ready
+        kind, body = "succeeded", dump_result(ready, _run_flow_step(engine, ready))
+    except (RedisFull, QueueFull):
+        kind, body, delay_ms = "snooze", b"", FULL_DELAY_MS
+    except (*_FINAL_ERRORS, Refused) as error:
+        if not is_error(error, *_FINAL_ERRORS, "flow-ended", "dependency-cycle"):
+            raise
+        reason = error.code if isinstance(error, CoordqError) else UnrecognizedData.code
+        kind, body = "failed", error_body(error, reason)
+    outcome = TaskOutcome(kind, granted.id, granted.fence, body, delay_ms)
+    engine.run(finish(shard_of(granted.id), [outcome]))
+    return None
+
+
+def _run_flow_step(engine: Engine, step: Claim) -> Any:
+    from coordq.work.flows.calls import add_tasks
+    from coordq.work.flows.dynamic_map import expand
+    from coordq.work.flows.synthesis_step import run_synthesis
+
+    if step.name == SYNTHESIZE:
+        return run_synthesis(read_json(step.args))
+    made = expand(step.id, read_json(step.args))
+    for call in add_tasks(step.spec.flow, made.steps, made.edges, added_by=step.key):
+        engine.run(call)
+    return made.result
+
+
+def from_token(engine: Engine, token: object) -> HeldClaim:
+    """Reads and renews the claim of a token. Raises InvalidOption, StaleClaim."""
+    found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+    if found is None:
+        raise InvalidOption(
+            f"{token!r:.80} is not the token of a claim: use the `token` that the claim returned.",
+            option="token",
+        )
+    lease_ms = min(int(found[3] or LEASE_MS), LEASE_MAX_MS)
+    status: ClaimStatus | None = None
+    if shard_of(found[1]) < engine.shards:
+        status = engine.run(renew_claim(f"{found[1]}|{found[2]}", lease_ms, with_args=True))
+    if status is None:
+        raise claim_lost(found[1])
+    claim = with_inputs(engine, status.claim)
+    return HeldClaim(claim, status.claimant, lease_ms)
+
+
+def with_inputs(engine: Engine, claim: Claim) -> Claim:
+    """Fills in the results of other tasks. Raises InvalidArguments, UnrecognizedData."""
+    if claim.unreadable or not claim.args.startswith(b"{"):
+        raise unrecognized_record(claim.id)
+    plan = resolve(claim.args)
+    try:
+        ids = next(plan)
+        while True:
+            records: dict[str, bytes | None] = {}
+            for group in by_shard(sorted(ids)):
+                shard = shard_of(group[0])
+                names = [keys.task(keys.root(engine.namespace, shard), one) for one in group]
+                records |= zip(group, engine.execute(shard, "MGET", *names), strict=True)
+            ids = plan.send(records)
+    except StopIteration as end:
+        return replace(claim, args=end.value)
+    except InvalidArguments:
+        raise
+    except READ_ERRORS as error:
+        raise unrecognized_record(claim.id) from error
+
+
+ACTIVE_MS: Final = 60_000
+
+
+def external_holders(engine: Engine) -> list[str]:
+    """Returns the agent of each claim that is held outside workers."""
+    holders: dict[bytes, str] = {}
+    for shard in range(engine.shards):
+        cursor = None
+        while cursor != 0:
+            cursor, page = engine.run(list_external_claims(shard, cursor or 0))
+            holders |= page
+    return list(holders.values())
+
+
+def active_claimants(engine: Engine) -> set[Claimant]:
+    """Returns the agents that have asked for a task in the last minute, or still hold one."""
+    since_ms = clock.redis_now_ms() - ACTIVE_MS
+    recent: set[Claimant] = set()
+    earlier: set[Claimant] = set()
+    for shard in range(engine.shards):
+        key = agent_keys.external_claimants(keys.root(engine.namespace, shard))
+        for found, span in ((recent, (since_ms, "+inf")), (earlier, ("-inf", since_ms))):
+            texts = engine.execute(shard, "ZRANGEBYSCORE", key, *span)
+            found.update(read_each("claimant", read_claimant, zip(texts)))
+    holders = set(external_holders(engine)) if earlier - recent else set()
+    return recent | {one for one in earlier if one.name in holders}

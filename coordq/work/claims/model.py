@@ -1,0 +1,107 @@
+"""A claim of an agent outside workers as a value, and the checks of its arguments and results.
+
+All that a step needs is in the claim's token and in Redis, so each may run in another process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.names import check_name
+from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, PayloadTooLarge, StaleClaim
+from coordq.work.claims.calls import Claimant
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.payload import PAYLOAD_MAX, dump_args
+
+LEASE_MIN_MS: Final = 100
+LEASE_MAX_MS: Final = 12 * 3_600_000
+
+NAMES_MAX: Final = 100
+"""Of queues, task names and capabilities."""
+
+
+def check_lease(lease: object) -> int:
+    """Returns a lease in milliseconds. Raises InvalidOption (invalid-time)."""
+    lease_ms = round(to_seconds("lease", lease) * 1000)
+    if not LEASE_MIN_MS <= lease_ms <= LEASE_MAX_MS:
+        raise InvalidOption(
+            f"lease={lease!r}: give from 0.1 seconds to 12 hours.",
+            code="invalid-time",
+            option="lease",
+        )
+    return lease_ms
+
+
+@dataclass(frozen=True, slots=True)
+class HeldClaim:
+    """A claim of an agent outside workers."""
+
+    claim: Claim
+    claimant: str
+    lease_ms: int
+
+    @property
+    def token(self) -> str:
+        """Names the claim and its lease, in characters that no shell interprets."""
+        return f"{self.claim.id}.{self.claim.fence}.{self.lease_ms}"
+
+
+def dump_result(claim: Claim, result: Any) -> bytes:
+    """Writes a result by the rules for arguments.
+
+    Raises InvalidInput (invalid-value), PayloadTooLarge.
+    """
+    try:
+        return dump_args(claim.name, {"result": result}).removeprefix(b'{"result":')[:-1]
+    except PayloadTooLarge as error:
+        raise PayloadTooLarge(
+            f"The result of task {claim.id} takes more than {PAYLOAD_MAX:,} bytes as JSON. Store "
+            "the data elsewhere and return where it is.",
+            **error.facts,
+        ) from error
+    except InvalidArguments as error:
+        why = str(error).partition(": ")[2]
+        raise InvalidInput(
+            f"Task {claim.id} cannot have this result: {why}", code="invalid-value"
+        ) from error
+
+
+def claim_lost(task_id: str) -> StaleClaim:
+    """The error for a claim that is no longer held."""
+    return StaleClaim(
+        f"The claim of task {task_id} is no longer held, and the task may run elsewhere. Stop "
+        "working on it. If its lease expired, beat more often or claim with a longer lease.",
+        id=task_id,
+    )
+
+
+def make_claimant(
+    name: str, *, role: str, capabilities: object, names: object, queues: object, lease: object
+) -> Claimant:
+    """Checks the arguments of a claim. Raises InvalidInput (invalid-name), InvalidOption."""
+    if ":" in check_name("claimant", name):
+        raise InvalidInput(
+            f"claimant name {name!r} is not allowed: leave out ':'.",
+            code="invalid-name",
+            kind="claimant",
+            name=name,
+        )
+    return Claimant(
+        name,
+        "" if role == "" else check_name("role", role),
+        _names("capabilities", "capability", capabilities),
+        _names("names", "task", names),
+        _names("queues", "queue", queues) or ("default",),
+        check_lease(lease),
+    )
+
+
+def _names(option: str, kind: str, given: object) -> tuple[str, ...]:
+    if isinstance(given, str) or not isinstance(given, Collection) or len(given) > NAMES_MAX:
+        raise InvalidOption(
+            f"{option}={given!r:.60} is not a list of up to {NAMES_MAX} names.", option=option
+        )
+    return tuple(dict.fromkeys(check_name(kind, one) for one in given))

@@ -1,0 +1,1 @@
+"""Explains why a task or a flow is not running: `client.tasks.why`."""

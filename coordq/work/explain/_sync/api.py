@@ -1,0 +1,127 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""Explains why a task is not running, for both clients."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from coordq.base import clock
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.errors import FlowNotFound, TaskNotFound
+from coordq.work.claims._sync.claim_next import active_claimants
+from coordq.work.explain.sentences import explain_suspended, explain_waiting
+from coordq.work.explain.sentences import explain_task as explain
+from coordq.work.flows._sync.lookup import get_flow_view
+from coordq.work.limits._sync.api import list_limits
+from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.model import encode_limit_name
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.calls.read_only import parse_read_only
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.queues._sync.api import read_stats
+
+
+def explain_task(engine: Engine, task_id: str) -> str:
+    """Explains in a sentence why a task is not running. Raises TaskNotFound, UnrecognizedData."""
+    try:
+        details = engine.run(queries.get_task(task_id))
+    except TaskNotFound:
+        with suppress(FlowNotFound):
+            return _explain_flow(engine, task_id)
+        raise
+    if details.task.state is TaskState.WAITING:
+        return _waiting(engine, details.task)
+    if details.task.state is TaskState.SUSPENDED:
+        (fields,) = engine.run(get_checkpoints(shard_of(task_id), [task_id]))
+        return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+    if engine.shards > 1 and (wait := details.limit_wait):
+        wait = _among_all_shards(engine, shard_of(task_id), wait)
+        details = replace(details, limit_wait=wait)
+    seen = read_stats(engine)
+    shard = shard_of(task_id)
+    stopped: bytes | None = engine.execute(
+        shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
+    )
+    is_ready = details.task.state is TaskState.READY
+    claimants = active_claimants(engine) if is_ready else set()
+    return explain(details, seen.workers, claimants=claimants, stopped=parse_read_only(stopped))
+
+
+def _explain_flow(engine: Engine, flow_id: str) -> str:
+    """Names the cause of a flow's end, or explains the step that has been unchanged longest."""
+    view = get_flow_view(engine, flow_id, steps=True)
+    if view.state == TaskState.SUCCEEDED:
+        return f"Flow {view.name!r} has succeeded."
+    if view.ended:
+        cause = (view.cause or "no reason was recorded").removesuffix(".")
+        return (
+            f"Flow {view.name!r} ended as {view.state}: {cause}. "
+            f"Continue it with `coordq flow retry {view.id}`."
+        )
+    active = [one for one in view.steps if not one.ended and one.state not in ("waiting", "gone")]
+    if not active:
+        return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
+    oldest = min(active, key=lambda one: one.since_ms)
+    reason = explain_task(engine, oldest.id)
+    return f"Flow {view.name!r} waits for its step {oldest.key}: {reason}"
+
+
+def _among_all_shards(engine: Engine, own: int, wait: LimitWait) -> LimitWait:
+    """Adds the state of the limit, and the tasks of other shards that are before this one."""
+    slot, position = wait.view.slot, wait.position
+    (view,) = list_limits(engine, encode_limit_name(slot))
+    lists = [
+        keys.limit_waiting(keys.root(engine.namespace, shard), slot)
+        for shard in range(engine.shards)
+    ]
+    entries = engine.execute(own, "ZRANGE", lists[own], position, position)
+    rank = engine.execute(own, "ZSCORE", lists[own], entries[0]) if entries else None
+    for shard in range(engine.shards):
+        if shard != own and rank is not None:
+            position += engine.execute(shard, "ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}")
+    return LimitWait(position, view)
+
+
+def _waiting(engine: Engine, task: Task) -> str:
+    """Names the tasks that a waiting task waits for; in a flow by their keys."""
+    shard = shard_of(task.id)
+    key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
+    counts: list[bytes | None] = engine.execute(shard, "HMGET", key, "left", "of")
+    left, of = (int(one or 1) for one in counts)
+    if not task.spec.flow:
+        return explain_waiting(task, _behind(engine, task), left=left, of=of)
+    try:
+        view = get_flow_view(engine, task.spec.flow, steps=True)
+    except FlowNotFound:
+        return explain_waiting(task, (), left=left, of=of)
+    if view.state == "building":
+        return f"Its flow {view.id} has not been launched yet."
+    if task.id in view.by_id and view.by_id[task.id].is_callback and not view.outcome:
+        return f"It is a callback, and waits until all other tasks of flow {view.id} have ended."
+    before = [(step.key, step.state) for step in view.parents_of(task.id) if not step.ended]
+    return explain_waiting(task, before, left=left, of=of)
+
+
+def _behind(engine: Engine, task: Task) -> list[tuple[str, str]]:
+    """Returns the unfinished tasks that a task outside of flows waits for.
+
+    Each is name with id, and state.
+    """
+    if not task.spec.depends_on:
+        return []
+    records: dict[str, bytes | None] = {}
+    for shard in set(map(shard_of, task.spec.depends_on)):
+        ids = [one for one in task.spec.depends_on if shard_of(one) == shard]
+        wanted = [keys.task(keys.root(engine.namespace, shard), one) for one in ids]
+        records |= zip(ids, engine.execute(shard, "MGET", *wanted), strict=True)
+    found: list[tuple[str, str]] = []
+    for task_id in task.spec.depends_on:
+        record = records[task_id]
+        if record is not None:
+            before = read_task(task_id, record)
+            found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]
+    return found

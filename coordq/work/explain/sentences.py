@@ -1,0 +1,434 @@
+"""Explains in one sentence why a task is not running, or what it waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from coordq.base.durations import format_duration
+from coordq.base.json_fields import read_json
+from coordq.base.wording import closest
+from coordq.work.claims.calls import Claimant
+from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.model import UNIQUE_KEY_LIMIT
+from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
+from coordq.work.tasks.calls.claim import can_serve
+from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.queues.calls import WorkerView
+
+_SHOWN_MAX: Final = 8
+_ADVICE: Final = {
+    "draining": " (shutting down: start another worker)",
+    "stalled": (
+        " (a handler blocks the event loop: `coordq fleet workers dump-stacks NAME` logs where)"
+    ),
+}
+WAITS_ITS_TURN: Final = "It waits its turn"
+"""How the sentence begins when only other tasks are before it."""
+
+
+class ReadOnlyReason(Protocol):
+    """Who made the fleet read-only, and why. Packages of one level do not import each other."""
+
+    @property
+    def by_operator(self) -> bool: ...
+    @property
+    def no_majority(self) -> bool: ...
+    @property
+    def who(self) -> str: ...
+    @property
+    def reason(self) -> str: ...
+
+
+def explain_task(
+    details: TaskDetails,
+    workers: Sequence[WorkerView],
+    *,
+    claimants: Iterable[Claimant] = (),
+    stopped: ReadOnlyReason | None = None,
+) -> str:
+    """Explain the state of a task.
+
+    workers: all that are alive. claimants: the agents outside workers that are at work.
+    stopped: who made the fleet read-only, if it is.
+    """
+    task = details.task
+    if task.state is TaskState.READY and stopped is not None:
+        return _explain_read_only(stopped)
+    if task.state is TaskState.READY:
+        outside = sorted({one.name for one in claimants if one.takes(task.queue, task.spec.route)})
+        return _explain_ready_task(task, details, workers, outside)
+    sentence = _EXPLAIN[task.state](task)
+    if task.state is TaskState.FAILED and not details.retention.outcome_only:
+        sentence += _how_to_retry(task)
+    return sentence + _explain_retention(task, details.retention) if task.state.ended else sentence
+
+
+def _explain_retention(task: Task, status: RetentionStatus) -> str:
+    holders = [f"its flow {task.spec.flow}"] if task.spec.flow else []
+    if status.holders:
+        others = f" and {status.holders - 1} more" if status.holders > 1 else ""
+        holders.append(f"task {status.first_holder}{others}, which spawned it or waited for it")
+    if not holders:
+        return ""
+    purged = " It was purged, and is deleted when it is no longer needed." if status.purged else ""
+    return f" Its record is kept for {', and for '.join(holders)}.{purged}"
+
+
+def _how_to_retry(task: Task) -> str:
+    flow = task.spec.flow
+    with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
+    return f" Retry it with `coordq queue dead-letter requeue {task.id}`{with_flow}."
+
+
+def _explain_read_only(stopped: ReadOnlyReason) -> str:
+    if stopped.no_majority:
+        return f"The fleet is read-only while {stopped.reason}. See `coordq consensus status`."
+    who = "an operator" if stopped.by_operator else "its leader"
+    reason = f" ({stopped.reason})" if stopped.reason else ""
+    return (
+        f"The fleet is read-only: {who}, {stopped.who}, has stopped all new work{reason}. Allow "
+        "it again with `coordq fleet read-only off`."
+    )
+
+
+def _message(task: Task) -> str:
+    message = str((task.error or {}).get("message", "no reason was recorded"))
+    return " ".join(message.split())
+
+
+def _explain_dead_letter(task: Task) -> str:
+    error = task.error or {}
+    reason = error.get("reason", "error")
+    cause = f"{error.get('type', 'error')}: {_message(task)}"
+    if "versions_tried" in error:
+        cause = (
+            f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "
+            f"tried: {error['versions_tried']}): correct the call, or deploy a version that can"
+        )
+    return (
+        f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
+        f"{task.crashes} crashes: {cause.removesuffix('.')}."
+    )
+
+
+def _explain_scheduled(task: Task) -> str:
+    due = task.due_in_ms
+    when = "now, at the next claim" if due is None or due <= 0 else f"in {format_duration(due)}"
+    if task.error and "rerouted_to" in task.error and task.error.get("fence") == task.fence:
+        return (
+            f"A worker could not read its arguments ({_message(task).rstrip('.')}). It waits for a "
+            "worker with another version of the code, and has used no attempt for that. Whether "
+            f"one is alive or may be restarting is checked {when}."
+        )
+    if task.attempt and task.error:
+        return (
+            f"Attempt {task.attempt} of {task.max_attempts} failed "
+            f"({task.error.get('type')}: {_message(task)}); it is tried again {when}."
+        )
+    return f"It is scheduled: it becomes ready {when}."
+
+
+def _explain_running(task: Task) -> str:
+    asked = " It was asked to stop." if task.cancel_requested else ""
+    left = task.lease_left_ms
+    if left is None:
+        return (
+            f"It is marked as running on {task.worker}, but has no lease: it becomes ready "
+            "again as soon as a worker or supervisor notices."
+        )
+    if left <= 0:
+        return (
+            f"The lease of {task.worker} expired {format_duration(-left)} ago: it becomes ready "
+            "again as soon as a worker or supervisor notices, or an agent asks for a task."
+        )
+    if task.name == VERDICT and task.progress:
+        return f"It waits for judges. {task.progress.get('message', '')}{asked}"
+    return (
+        f"It is running on {task.worker}, attempt {task.attempt}; "
+        f"lease: {format_duration(left)} left.{asked}"
+    )
+
+
+def _explain_ready_task(
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+) -> str:
+    cause = _explain_ready(task, details, workers, outside)
+    if details.slots_kept_ms is None:
+        return cause
+    duration = (
+        f"another {format_duration(details.slots_kept_ms)}"
+        if details.slots_kept_ms > 0
+        else "a moment"
+    )
+    return (
+        f"{cause} It keeps the limit slots of its last run, whose worker was lost, for {duration}; "
+        "if no worker has started it by then, other tasks get them."
+    )
+
+
+def _explain_ready(
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+) -> str:
+    queue = details.queue
+    if queue.paused:
+        return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
+    if not outside and (unserved := explain_unserved(task.queue, task.spec.route, workers)):
+        return unserved
+    serving = [worker for worker in workers if task.queue in _queues_of(worker)]
+    able = [worker for worker in serving if _can_run(worker, task)]
+    return (
+        _explain_limit(details.limit_wait)
+        if details.limit_wait
+        else _explain_position(task, details, able, outside)
+    )
+
+
+def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
+    """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
+    if not workers:
+        return "No worker is alive. Start one with `coordq worker`."
+    if not any(_queues_of(worker) for worker in workers):
+        return (
+            f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
+            "their code. If this lasts, read their log."
+        )
+    serving = [worker for worker in workers if queue in _queues_of(worker)]
+    if not serving:
+        served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
+        return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
+    if any(_serves_route(worker, route) for worker in serving):
+        return ""
+    task_name, _, requirement = route.partition("@")
+    known = {name for worker in serving for name in _task_names(worker)}
+    if task_name not in known:
+        similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)
+        hint = f" (did you mean {similar!r}?)" if similar else ""
+        return (
+            f"No live worker on queue {queue!r} knows a task named {task_name!r}{hint}: they know "
+            f"{_list_some(sorted(known))}."
+        )
+    return f"No live agent that knows {task_name!r} {_requirements(requirement)}."
+
+
+def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
+    names: dict[str, list[str]] = {}
+    for worker in able:
+        names.setdefault(str(worker.info.get("state")), []).append(worker.name)
+    causes = "; ".join(
+        f"{_list_some(found)} {'is' if len(found) == 1 else 'are'} {state}{_ADVICE.get(state, '')}"
+        for state, found in sorted(names.items())
+    )
+    return f"The workers that can do it are not taking new tasks: {causes}."
+
+
+def _explain_position(
+    task: Task, details: TaskDetails, able: Sequence[WorkerView], outside: list[str]
+) -> str:
+    accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
+    if not accepting and not outside:
+        return _explain_not_accepting(able)
+    slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
+    busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
+    position = "it is the next"
+    if task.position != 0:
+        position = f"{task.position or 'many'} tasks are before it"
+    ready = f"{details.queue.ready} are ready in {task.queue!r}"
+    load = f"{busy} of {slots} slots of the {len(accepting)} workers that can do it are busy"
+    if outside:
+        agents = f"agents outside workers claim such tasks ({_list_some(outside)})"
+        load = f"{load}; also {agents}" if accepting else agents
+    tenant_share = _explain_share(task, details.tenant_position) if details.tenant_position else ""
+    if task.spec.tenant and not details.queue.fair:
+        tenant_share = (
+            " Tenants do not take turns in this queue: older tasks of all tenants start first."
+        )
+    return f"{WAITS_ITS_TURN}: {position}, {ready}, and {load}.{tenant_share}"
+
+
+def _explain_limit(wait: LimitWait) -> str:
+    view, limit = wait.view, wait.view.limit
+    if limit is None and view.paused_ms == 0:
+        return (
+            f"It waited for limit {view.slot!r}, which was removed: it may start at the next claim."
+        )
+    if view.slot.startswith(f"{UNIQUE_KEY_LIMIT}:"):
+        return (
+            "Another task with the same unique key is running: this one starts when that has ended."
+        )
+    allows = f", which allows {limit.describe()}" if limit is not None else ""
+    position = f"{wait.position} of the {view.waiting} tasks that wait there are before it"
+    if wait.position == 0:
+        position = f"it is the next of {view.waiting} that wait there"
+    return f"It waits for limit {view.slot!r}{allows}: {position}; {_when_limit_allows(wait)}."
+
+
+def _when_limit_allows(wait: LimitWait) -> str:
+    view, limit = wait.view, wait.view.limit
+    if view.paused_ms is None:
+        return f"the limit is paused until `coordq queue limit resume {view.slot}`"
+    if view.paused_ms:
+        return f"the limit is paused for another {format_duration(view.paused_ms)}"
+    if view.next_start_ms is None:
+        return f"{view.running} running tasks hold all its slots, and one has to end first"
+    if limit is not None and limit.budget is not None and view.spent >= limit.budget[0]:
+        next_period = format_duration(view.next_start_ms)
+        return f"the budget is spent, and its next period begins in {next_period}"
+    wait_ms = wait.starts_in_ms
+    return (
+        f"it may start in about {format_duration(wait_ms)}"
+        if wait_ms
+        else "it may start at the next claim"
+    )
+
+
+def _explain_share(task: Task, tenant: TenantPosition) -> str:
+    if tenant.tenants == 1:
+        return f" {task.spec.tenant!r} is the only tenant that waits there."
+    sentence = (
+        f" Tenant {task.spec.tenant!r} has {tenant.share:.0%} of the turns (weight "
+        f"{tenant.weight:g}), with {tenant.ahead} of {tenant.tenants} tenants before it"
+    )
+    if task.position is None:
+        return f"{sentence}."
+    first = round(tenant.ahead + task.position / tenant.share)
+    return f"{sentence}; about {first} tasks start first."
+
+
+def _requirements(requirement: str) -> str:
+    role, *capabilities = requirement.split("+")
+    parts = []
+    if role:
+        parts.append(f"has the role {role!r}")
+    if capabilities:
+        parts.append(f"has all of the capabilities {', '.join(capabilities)}")
+    return " and ".join(parts)
+
+
+def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
+    agents = worker.info.get("agents", [])
+    return [one for one in agents if isinstance(one, dict)] if isinstance(agents, list) else []
+
+
+def _queues_of(worker: WorkerView) -> list[str]:
+    return [str(name) for name in worker.info.get("queues", [])]
+
+
+def _task_names(worker: WorkerView) -> set[str]:
+    return {str(name) for agent in _agents_of(worker) for name in _list_field(agent, "tasks")}
+
+
+def _list_field(agent: dict[str, object], key: str) -> list[object]:
+    value = agent.get(key, [])
+    return value if isinstance(value, list) else []
+
+
+def can_claim(worker: WorkerView, task: Task) -> bool:
+    """Whether a worker serves the queue of a task, and has an agent for it."""
+    return task.queue in _queues_of(worker) and _can_run(worker, task)
+
+
+def _can_run(worker: WorkerView, task: Task) -> bool:
+    return _serves_route(worker, task.spec.route)
+
+
+def _serves_route(worker: WorkerView, route: str) -> bool:
+    return route.partition("@")[0] in BUILTIN or any(
+        can_serve(
+            route,
+            {str(name) for name in _list_field(agent, "tasks")},
+            str(agent.get("role", "")),
+            {str(item) for item in _list_field(agent, "capabilities")},
+        )
+        for agent in _agents_of(worker)
+    )
+
+
+def _list_some(names: list[str]) -> str:
+    shown = ", ".join(names[:_SHOWN_MAX]) or "none"
+    return shown + (f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else "")
+
+
+_EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
+    TaskState.SCHEDULED: _explain_scheduled,
+    TaskState.RUNNING: _explain_running,
+    TaskState.FAILED: _explain_dead_letter,
+    TaskState.WAITING: lambda _: "It waits for other tasks to end.",
+    TaskState.SUSPENDED: lambda _: (
+        "It is suspended until what it waits for happens; it holds no slot."
+    ),
+    TaskState.SUCCEEDED: lambda task: f"It succeeded at attempt {task.attempt}.",
+    TaskState.CANCELLED: lambda task: f"It was cancelled: {_message(task)}.",
+}
+
+
+SHOWN_MAX: Final = 5
+"""How many tasks are named."""
+
+
+def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int, of: int) -> str:
+    """Explain why a waiting task waits.
+
+    before: key and state of tasks before it that have not ended, as far as they are known.
+    left, of: it waits for `left` of `of` tasks.
+    """
+    if task.spec.fallback_for:
+        return (
+            f"It is the fallback of task {task.spec.fallback_for}: it runs if that fails for good, "
+            "and is skipped otherwise."
+        )
+    left = max(left, len(before))
+    of = max(of, left)
+    tasks = "another task" if of <= 1 else f"{left} of {of} tasks"
+    named = ", ".join(f"{key} ({state})" for key, state in before[:SHOWN_MAX])
+    more = f" and {left - SHOWN_MAX} more" if named and left > SHOWN_MAX else ""
+    return f"It waits for {tasks} to end{named and ': '}{named}{more}."
+
+
+def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -> str:
+    """Explain what a suspended task waits for, since when and until when.
+
+    fields: those of HASH checkpoint:<id>.
+    """
+    wait = read_wait(task, fields)
+    duration = f"for {format_duration(max(0, now_ms - task.since_ms))}"
+    until_ms = int(fields.get("until", b"0") or 0)
+    timeout = (
+        f", and waits for another {format_duration(max(0, until_ms - now_ms))} at most"
+        if until_ms
+        else ""
+    )
+    cause = _describe_wait(task, wait)
+    return f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+
+
+def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
+    """What a suspended task waits for: kind, and key, ids or name; {} when that cannot be read."""
+    if task.spec.waits_for == "a":
+        return {"kind": "approval", "key": ""}
+    if task.spec.waits_for.startswith("s:"):
+        return {"kind": "signal", "name": task.spec.waits_for[2:]}
+    try:
+        wait = read_json(fields.get("wait", b"{}"))
+    except ValueError:
+        return {}
+    return wait if isinstance(wait, dict) else {}
+
+
+def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
+    match wait.get("kind"):
+        case "approval":
+            key = f" of {wait['key']!r}" if wait.get("key") else ""
+            number = f" (#{wait['occurrence']})" if wait.get("occurrence", 1) != 1 else ""
+            return f"for an approval{key}{number}: `coordq approve {task.id}`"
+        case "signal":
+            return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
+        case "tasks":
+            ids = [str(one) for one in wait.get("ids", ())]
+            more = f" and {len(ids) - SHOWN_MAX} more" if len(ids) > SHOWN_MAX else ""
+            noun = "task" if len(ids) == 1 else "tasks"
+            return f"for {noun} {', '.join(ids[:SHOWN_MAX])}{more}"
+        case "time":
+            return "for a time that has not come yet"
+    return "for something that this version does not know"

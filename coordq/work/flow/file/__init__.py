@@ -1,1 +1,0 @@
-"""Flow files: flows as YAML or JSON."""

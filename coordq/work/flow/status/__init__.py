@@ -1,1 +1,0 @@
-"""The state, progress and forecast of flows that were submitted."""

@@ -1,0 +1,351 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.flows`: run graphs of tasks that depend on each other."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.number_validation import whole
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import chunks
+from coordq.engine.replication import replicated
+from coordq.engine.sync_concurrency import per_loop
+from coordq.engine.sync_engine import Engine
+from coordq.errors import (
+    CoordqError,
+    InvalidFlow,
+    InvalidOption,
+    NotReplicated,
+    RedisUnreachable,
+    WaitTimeout,
+)
+from coordq.work.flows import arguments as flows
+from coordq.work.flows import calls
+from coordq.work.flows._sync.deletion import delete_flow
+from coordq.work.flows._sync.lookup import get_flow_view
+from coordq.work.flows.arguments import flow_failed, render, to_plan
+from coordq.work.flows.model import CALLBACKS_MAX, Edge, FlowPlan
+from coordq.work.flows.status import calls as statu_calls
+from coordq.work.flows.status.calls import check_id
+from coordq.work.flows.status.view import FlowView
+from coordq.work.tasks import arguments
+from coordq.work.tasks.calls import queries as task_queries
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
+from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
+
+if TYPE_CHECKING:
+    from coordq.work.flows.flow import Flow
+    from coordq.work.flows.status.progress import FlowProgress
+FORMATS: Final = ("text", "mermaid", "svg")
+STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
+
+
+class FlowHandle:
+    """A flow that was started."""
+
+    __slots__ = ("_flows", "created", "id")
+
+    def __init__(self, flows: FlowsAPI, flow_id: str, *, created: bool = True) -> None:
+        self._flows = flows
+        self.id = flow_id
+        self.created = created
+        """False when `plan.start` found that its item had this flow already."""
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.
+
+        These are the results of the last tasks, those that no other task comes after; a failed
+        task is replaced by its alternative, a skipped one is left out. A flow that `returns` a
+        step gives the result of that step alone.
+
+        Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound, and in a task
+        CoordqError (blocking-wait).
+        """
+        return self._flows.result(self.id, timeout=timeout)
+
+    def follow(self, timeout: float | None = None) -> Iterator[FlowProgress]:
+        """Yields the progress after each change until the end, as `client.flows.follow` does."""
+        return self._flows.follow(self.id, timeout=timeout)
+
+    def get(self) -> FlowView:
+        """Returns the flow as it is now, with its tasks. Raises FlowNotFound."""
+        return self._flows.get(self.id)
+
+    def summary(self) -> FlowView:
+        """Returns the flow without its tasks, which costs the same for flows of any size."""
+        return self._flows.get(self.id, steps=False)
+
+    def cancel(self, reason: str = "cancelled by request") -> FlowView:
+        """Cancels all tasks that have not ended."""
+        return self._flows.cancel(self.id, reason=reason)
+
+    def retry(self) -> FlowView:
+        """Runs again what failed, was cancelled or never ran. What succeeded stays."""
+        return self._flows.retry(self.id)
+
+    def __repr__(self) -> str:
+        return f"FlowHandle({self.id!r})"
+
+
+class FlowsAPI(APIBase):
+    """The flows of a namespace."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self._completions = per_loop(lambda: CompletionWaiter(engine, flows.FLOWS))
+        self._poller = FlowPoller(engine, flows.FLOWS)
+
+    def run(
+        self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
+    ) -> FlowHandle:
+        """Submits a flow, completely or not at all, and starts it.
+
+        flow: a coordq.Flow, which can be run several times; or the plan of one, which has one
+            effect however often it is run.
+        force: also while the fleet is read-only.
+        durability: as in coordq.TaskOptions.
+
+        Raises InvalidFlow and other InvalidInput, ReadOnly, RedisFull, NotReplicated,
+        RedisUnreachable.
+        """
+        plan = to_plan(flow, self._shards)
+        if durability not in ("primary", "replica"):
+            raise InvalidOption(
+                f"durability={durability!r}: use one of primary, replica.", option="durability"
+            )
+        for call in calls.stage_pages(plan, force=force):
+            self._engine.run(call)
+        launch = calls.start(plan, force=force)
+        if durability == "primary":
+            self._engine.run(launch)
+            return FlowHandle(self, plan.id)
+        if not self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
+            raise NotReplicated(
+                f"No replica confirmed flow {plan.name!r} ({plan.id}) in time. It is on the "
+                "primary and runs, unless that is lost before a replica has caught up.",
+                ids=[plan.id],
+            )
+        return FlowHandle(self, plan.id)
+
+    def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
+        """Waits for the results of a flow, as the `result` of its handle does."""
+        check_id(flow_id)
+        limit = arguments.timeout("timeout", timeout)
+        deadline = None if limit is None else monotonic() + limit
+        while True:
+            left_s = None if deadline is None else deadline - monotonic()
+            try:
+                self._completions.get().wait(flow_id, left_s)
+            except WaitTimeout:  # it names what was left of the timeout
+                raise flows.FLOWS.too_late(flow_id, limit or 0) from None
+            found = self._results(flow_id)
+            if found is not None:  # else the flow was retried meanwhile
+                return found[0]
+
+    def _results(self, flow_id: str) -> tuple[Any] | None:
+        """Returns the result of a flow in a tuple, or None if the flow runs again after a retry.
+
+        Raises FlowFailed, FlowNotFound.
+        """
+        view = get_flow_view(self._engine, flow_id, steps=True)
+        if not view.ended:
+            return None
+        if view.state != TaskState.SUCCEEDED:
+            raise flow_failed(view)
+        if view.returns:
+            return (view.result,)
+        wanted = {
+            key: step.id
+            for key, step in view.last_steps().items()
+            if step.state == TaskState.SUCCEEDED
+        }
+        found: dict[str, Any] = {}
+        for ids in chunks(list(wanted.values())):
+            tasks = self._engine.run(task_queries.notify_on_completion(ids))
+            found |= {task.id: task.result for task in tasks if task is not None}
+        return ({key: found.get(task_id) for key, task_id in wanted.items()},)
+
+    def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
+        """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""
+        return get_flow_view(self._engine, flow_id, steps=steps)
+
+    def list(self, *, state: str = "", name: str = "", limit: int = 100) -> builtins.list[FlowView]:
+        """Returns flows without their steps, newest first, optionally of one state or name.
+
+        state: building, running, retrying, succeeded, failed or cancelled.
+        """
+        whole("limit", limit)
+        name = arguments.wanted("flow", name)
+        if state and state not in STATES:
+            raise InvalidOption(
+                f"state={state!r} does not exist: use one of {', '.join(STATES)}.", option="state"
+            )
+        found: list[FlowView] = []
+        for shard in range(self._shards):
+            fitting: list[FlowView] = []
+            offset, looked_at = 0, 1
+            while looked_at and len(fitting) < limit:
+                page = self._engine.run(statu_calls.list_flows(shard, offset=offset))
+                fitting += [
+                    one for one in page.flows if state in ("", one.state) and name in ("", one.name)
+                ]
+                offset, looked_at = offset + page.scanned, page.scanned
+            found += fitting
+        return sorted(found, key=lambda view: view.created_ms, reverse=True)[:limit]
+
+    def progress(self, flow_id: str) -> FlowProgress:
+        """Returns running tasks and how far they are, milestones, and the expected end.
+
+        Raises FlowNotFound.
+        """
+        from coordq.work.flows._sync.lookup import read_flow_progress
+
+        view = self.get(flow_id)
+        return read_flow_progress(self._engine, view)
+
+    def follow(self, flow_id: str, *, timeout: float | None = None) -> Iterator[FlowProgress]:
+        """Yields the `progress` of a flow now, and whenever a step's state or progress has changed.
+
+        In the last one the flow has ended. All flows that a client follows are read on one
+        connection per shard, each once for all its followers, up to five times a second; less often
+        when they are many or large. What happens between two reads is skipped.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        CoordqError (blocking-wait).
+        """
+        check_id(flow_id)
+        return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
+
+    def graph(self, flow: str | Flow | FlowPlan, *, format: str = "text") -> str:  # noqa: A002
+        """Draws a flow: one that runs, by its id, or one that is not run yet.
+
+        format: text (for terminals), mermaid or svg. Raises FlowNotFound, InvalidOption.
+        """
+        from coordq.work.flows.render.graph import graph_of_plan, graph_of_view
+
+        if format not in FORMATS:
+            raise InvalidOption(
+                f"format={format!r} does not exist: use one of {', '.join(FORMATS)}.",
+                option="format",
+            )
+        if isinstance(flow, str):
+            view = get_flow_view(self._engine, flow, steps=True)
+            return render(graph_of_view(view), format)
+        return render(graph_of_plan(to_plan(flow, 1)), format)
+
+    def add_tasks(self, flow_id: str, flow: Flow, *, after: Any = ()) -> dict[str, str]:
+        """Adds the tasks of another flow to a running one. Returns their ids by key.
+
+        after: keys or ids of existing tasks that must succeed before the first new ones start.
+
+        Raises Refused (flow-ended), FlowNotFound, and InvalidFlow for a key that exists already.
+        """
+        view = get_flow_view(self._engine, flow_id, steps=True)
+        made = flow.plan(shard_of(flow_id))
+        roots = tuple(Edge(_member(view, one)) for one in _listed(after))
+        added = sum(bool(step.callback_on) for step in made.steps)
+        if added and added + sum(step.is_callback for step in view.steps) > CALLBACKS_MAX:
+            raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
+        taken = {step.key for step in view.steps}
+        for step in made.steps:
+            if step.key in taken:
+                raise InvalidFlow(
+                    f"Flow {view.name!r} ({flow_id}) has a task {step.key!r} already.",
+                    flow=view.name,
+                    step=step.key,
+                )
+        steps = [
+            step if step.parents or step.is_fallback else replace(step, parents=roots)
+            for step in made.steps
+        ]
+        for call in calls.add_tasks(flow_id, steps):
+            self._engine.run(call)
+        return {step.key: step.id for step in steps}
+
+    def cancel(self, flow_id: str, *, reason: str = "cancelled by request") -> FlowView:
+        """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
+
+        Raises FlowNotFound, Refused (flow-ended).
+        """
+        reason = arguments.reason(reason)
+        done = self._engine.run(calls.cancel(check_id(flow_id), reason=reason))
+        while done.more:
+            done = self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
+        return get_flow_view(self._engine, flow_id, steps=False)
+
+    def retry(self, flow_id: str) -> FlowView:
+        """Runs again what failed, was cancelled or never ran. What succeeded stays.
+
+        Raises FlowNotFound, and Conflict while the flow runs.
+        """
+        check_id(flow_id)
+        nonce, more = calls.new_retry_id(), True
+        while more:
+            done = self._engine.run(calls.retry(flow_id, retry_id=nonce))
+            more = done.more
+        return get_flow_view(self._engine, flow_id, steps=False)
+
+    def delete(self, flow_id: str) -> None:
+        """Deletes a flow that has ended, with its tasks. Raises FlowNotFound, Conflict."""
+        delete_flow(self._engine, flow_id)
+
+    def close(self) -> None:
+        """Stops waiting for results."""
+        self._completions.close()
+
+
+def _listed(after: Any) -> Iterable[str]:
+    return (after,) if isinstance(after, str) else after
+
+
+def _member(view: FlowView, which: str) -> str:
+    """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
+    for step in view.steps:
+        if which in (step.key, step.id):
+            if step.is_callback:
+                raise InvalidFlow(
+                    f"Nothing can come after the callback {step.key!r}.", flow=view.name, step=which
+                )
+            return step.id
+    raise InvalidFlow(
+        f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, step=which
+    )
+
+
+class FlowPoller(ProgressPoller["FlowProgress"]):
+    """Follows flows."""
+
+    def _snapshots(self, ids: Sequence[str]) -> dict[str, FlowProgress | CoordqError]:
+        from coordq.work.flows._sync.lookup import read_flow_progress
+
+        found: dict[str, FlowProgress | CoordqError] = {}
+        for one in ids:
+            try:
+                found[one] = read_flow_progress(
+                    self._engine, get_flow_view(self._engine, one, steps=True)
+                )
+            except RedisUnreachable:  # each of the others would wait for Redis again
+                raise
+            except CoordqError as error:
+                found[one] = error
+        return found
+
+    def _change_key(self, snapshot: FlowProgress) -> object:
+        steps = [(step.state, step.attempt) for step in snapshot.flow.steps]
+        return (
+            snapshot.flow.state,
+            snapshot.flow.left,
+            steps,
+            [task.progress for task in snapshot.active_tasks],
+        )
+
+    def _ended(self, snapshot: FlowProgress) -> bool:
+        return snapshot.flow.ended

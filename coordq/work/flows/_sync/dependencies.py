@@ -1,0 +1,101 @@
+# Generated from ../dependencies.py by scripts/generate_sync_client.py: do not edit.
+"""Enqueues tasks that wait for others, without their results: the option `depends_on`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.engine.call import Call
+from coordq.engine.replication import replicated
+from coordq.engine.sync_engine import Engine
+from coordq.errors import InvalidOption, RedisUnreachable
+from coordq.work.flows.calls import add_dependent_task
+from coordq.work.flows.model import Edge
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.shards._sync.api import flush_outbox
+from coordq.work.tasks.shards.placement import check_shards_exist
+from coordq.work.tasks.task_builder import Item, TaskBuilder, split_item
+
+OPTION: Final = "depends_on"
+_INCOMPATIBLE: Final = {
+    "unique": "a task that waits is not ready, and holds no unique key",
+    "at": "it starts when they have ended: use delay, which counts from then",
+}
+
+
+def enqueue_after(
+    engine: Engine, builder: TaskBuilder, items: Iterable[Item], options: Mapping[str, Any]
+) -> list[EnqueueResult]:
+    """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
+    parents = _ids(options[OPTION])
+    calls = [
+        after(builder, name, args, {**options, OPTION: parents, **own})
+        for name, args, own in map(split_item, items)
+    ]
+    shards = {call.shard for call in calls}
+    for parent in parents:
+        if shards - {shard_of(parent)}:  # the calls cannot see that it is missing
+            engine.run(get_task(parent))
+    results = engine.run_many(calls)
+    # Other shards are told now, since a parent may expire before a worker does it.
+    for shard in shards:
+        for other in set(map(shard_of, parents)) - {shard}:
+            with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
+                flush_outbox(engine, shard, other)
+                flush_outbox(engine, other, shard)
+    return results
+
+
+def after(
+    builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
+) -> Call[EnqueueResult]:
+    """Makes the call that enqueues a task after those that options["depends_on"] names.
+
+    Raises InvalidInput and its subclasses. The reply raises TaskNotFound for an unknown one of
+    those.
+    """
+    own = {option: value for option, value in options.items() if option not in (OPTION, "delay")}
+    for option, why in _INCOMPATIBLE.items():
+        if own.get(option) is not None:
+            raise InvalidOption(
+                f"{option}= cannot be combined with {OPTION}=: {why}.", option=option
+            )
+    parents = _ids(options[OPTION])
+    delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
+    check_shards_exist(parents, builder.shards)
+    request = builder.build(name, args, own, near=parents[0])
+    return _call(request, parents, delay_ms)
+
+
+def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:
+    edges = [Edge(parent) for parent in parents]
+    made = add_dependent_task(request, edges, delay_ms=delay_ms, force=request.template.force)
+
+    def read(reply: Any) -> EnqueueResult:
+        made.read(reply)
+        return EnqueueResult(request.id)
+
+    call = Call(made.script, made.shard, made.args, read)
+    if not request.template.durable:
+        return call
+    return replicated(call, lambda one, replica: one._replace(unconfirmed=not replica))
+
+
+def _ids(given: Any) -> list[str]:
+    """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
+    alone = isinstance(given, str) or hasattr(given, "id")
+    if not alone and not isinstance(given, Iterable):
+        raise InvalidOption(f"{OPTION}={given!r:.60}: give ids or handles.", option=OPTION)
+    found = [getattr(one, "id", one) for one in ((given,) if alone else given)]
+    for one in found:
+        if not isinstance(one, str) or not is_id(one):
+            raise InvalidOption(f"{OPTION}: {one!r:.60} is neither a task's id nor a handle.")
+    if not found:
+        raise InvalidOption(f"{OPTION} names no task: leave it out.", option=OPTION)
+    return list(dict.fromkeys(found))

@@ -1,0 +1,73 @@
+# Generated from ../lookup.py by scripts/generate_sync_client.py: do not edit.
+"""Reads one flow, with or without its steps, and the progress of flows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coordq.base import clock
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
+from coordq.errors import TaskNotFound
+from coordq.work.flows.status import calls
+from coordq.work.flows.status.calls import check_id
+from coordq.work.flows.status.causes import describe_cause
+from coordq.work.flows.status.critical_path import read_durations
+from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
+from coordq.work.flows.status.view import EdgeView, FlowView, StepView
+from coordq.work.tasks.calls.queries import notify_on_completion
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.progress import Progress, parse_progress
+
+
+def get_flow_view(engine: Engine, flow_id: str, *, steps: bool) -> FlowView:
+    """Reads a flow, with its steps or without. Raises FlowNotFound, UnrecognizedData."""
+    view = engine.run(calls.get_flow(check_id(flow_id)))
+    if not steps:
+        return view
+    return _whole(engine, view)
+
+
+def _whole(engine: Engine, view: FlowView) -> FlowView:
+    """Adds the steps and edges of a flow, page by page."""
+    found: list[StepView] = []
+    edges: list[EdgeView] = []
+    at, pages = 0, 1
+    while at < pages:
+        page = engine.run(calls.get_graph_page(view.id, at))
+        found += page.steps
+        edges += page.edges
+        at, pages = at + 1, page.pages
+    whole = replace(view, steps=tuple(found), edges=tuple(edges))
+    whole = replace(whole, cause=describe_cause(whole))
+    step = whole.returned_step()
+    if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
+        return whole
+    try:
+        (task,) = engine.run(notify_on_completion([step.id]))
+    except TaskNotFound:  # it has expired since
+        return whole
+    return whole if task is None else replace(whole, result=task.result)
+
+
+def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:
+    """Returns how far the running tasks of a flow are, and when it is expected to end."""
+    shard = shard_of(view.id)
+    root = keys.root(engine.namespace, shard)
+    flat: list[bytes] = engine.execute(shard, "HGETALL", keys.task_durations(root))
+    pairs = zip(flat[::2], flat[1::2], strict=True)
+    reported: dict[str, Progress | None] = {}
+    for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
+        names = (keys.progress(root, task_id) for task_id in ids)
+        texts: list[bytes | None] = engine.execute(shard, "MGET", *names)
+        reported |= {
+            task_id: parse_progress(text) for task_id, text in zip(ids, texts, strict=True)
+        }
+    return compute_progress(
+        view,
+        durations_ms=read_durations(dict(pairs)),
+        progress=reported,
+        now_ms=clock.redis_now_ms(),
+    )

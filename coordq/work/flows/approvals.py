@@ -1,0 +1,105 @@
+"""Approvals and signals for waiting tasks, shared by both clients."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coordq.base.wording import did_you_mean
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import FlowNotFound, TaskNotFound
+from coordq.work.flows.lookup import get_flow_view
+from coordq.work.flows.status import calls
+from coordq.work.flows.status.calls import check_id
+from coordq.work.tasks.calls import approvals_and_signals as waits
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.model import TaskState
+
+NAMED_MAX: Final = 5
+"""Keys that an error names at most."""
+
+
+async def answer(
+    engine: AsyncEngine,
+    task_id: str,
+    step: str = "",
+    *,
+    approved: bool,
+    by: str,
+    note: str,
+    value: Any = None,
+    key: str = "",
+) -> None:
+    """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
+
+    Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
+    """
+    if step:
+        try:
+            task_id = await step_id(engine, task_id, step)
+        except FlowNotFound:
+            await _is_task(engine, task_id, step)
+            raise
+    try:
+        await engine.run(
+            waits.resolve_approval(
+                task_id, approved=approved, by=by, note=note, value=value, key=key
+            )
+        )
+    except TaskNotFound:
+        await _is_flow(engine, task_id)
+        raise
+
+
+async def step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
+    """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
+    view = await engine.run(calls.get_flow(check_id(flow_id)))
+    keys: list[str] = []
+    at, pages = 0, 1
+    while at < pages:
+        page = await engine.run(calls.get_graph_page(flow_id, at))
+        for one in page.steps:
+            if one.key == step:
+                return one.id
+        keys += [one.key for one in page.steps]
+        at, pages = at + 1, page.pages
+    raise TaskNotFound(
+        f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys) or '.'} "
+        f"`coordq flow show {flow_id}` lists them.",
+        id=flow_id,
+        step=step,
+    )
+
+
+async def _is_task(engine: AsyncEngine, flow_id: str, step: str) -> None:
+    """Raises a more helpful error if the id is that of a task."""
+    try:
+        await engine.run(get_task(flow_id))
+    except TaskNotFound:
+        return
+    raise FlowNotFound(
+        f"{flow_id} is a task, not a flow, and has no step {step!r}: name its approval with "
+        "--key, or key= in Python.",
+        id=flow_id,
+    )
+
+
+async def _is_flow(engine: AsyncEngine, task_id: str) -> None:
+    """Raises a more helpful error if the id is that of a flow."""
+    try:
+        view = await get_flow_view(engine, task_id, steps=True)
+    except FlowNotFound:
+        return
+    waiting = [
+        step.key
+        for step in view.steps
+        if step.kind == "approval" and step.state == TaskState.SUSPENDED
+    ]
+    named = ", ".join(waiting[:NAMED_MAX]) or "none"
+    raise TaskNotFound(
+        f"{task_id} is flow {view.name!r}, not a task: say which of its tasks is meant by its key. "
+        f"Waiting for an approval: {named}.",
+        id=task_id,
+        waiting=waiting,
+    )

@@ -1,0 +1,279 @@
+"""Operations on flows, as calls of the scripts in lua/flow."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import new_id, shard_of
+from coordq.engine.call import Call
+from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
+from coordq.work.flows.encoding import PAGE_STEPS_MAX, FlowEncoder, StagedAddition, encode_addition
+from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.model import BY_LETTER
+
+PAGE: Final = 500
+SHOWN_MAX: Final = 12
+"""Tasks of a cycle that an error message names."""
+
+
+def stage_pages(plan: FlowPlan, *, force: bool = False) -> Iterator[Call[None]]:
+    """The calls that store a flow, in this task. `start` starts it afterwards.
+
+    Each call may be repeated. The replies raise FlowNotFound, DuplicateTask.
+    """
+    offset = 0
+    for page in FlowEncoder(plan):
+        args = (plan.id, offset, "!" if force else "", "", *page)
+        yield Call("flows/stage_page", plan.shard, args, lambda reply: _check_reply(reply, plan))
+        offset += int(page[1])
+
+
+def start(plan: FlowPlan, *, mailbox: str = "", force: bool = False) -> Call[None]:
+    """Start a flow after all its pages were stored. Raises FlowNotFound.
+
+    mailbox: where to announce the end of the flow.
+    """
+    about = json.dumps(plan.about, separators=(",", ":"), ensure_ascii=False)
+    args = (plan.id, plan.name, len(plan.steps), plan.ttl_s, mailbox, about, "!" if force else "")
+    return Call("flows/start", plan.shard, args, lambda reply: _check_reply(reply, plan))
+
+
+def _check_reply(reply: Any, plan: FlowPlan) -> None:
+    if reply == b"ok":
+        return
+    if reply == b"taken":
+        raise DuplicateTask(
+            f"Flow {plan.name!r} has a task with the id of another task: create a new plan.",
+            id=plan.id,
+        )
+    raise FlowNotFound(
+        f"Flow {plan.name!r} ({plan.id}) is not complete: a flow that is not started within an "
+        "hour is deleted. Submit it again from its first page.",
+        id=plan.id,
+    )
+
+
+def add_tasks(
+    flow_id: str,
+    steps: Sequence[PlannedStep] = (),
+    edges: Sequence[tuple[str, Edge]] = (),
+    *,
+    added_by: str = "",
+    force: bool = False,
+) -> Iterator[Call[None]]:
+    """The calls that add tasks and edges to a running flow: all of them, or none.
+
+    Up to 500 tasks take one call. More tasks are staged, 500 in a call, and the last call adds
+    them. Tasks and edges that exist already are ignored.
+
+    edges: edges into tasks that still wait, each with its child. added_by: `id|fence` of the task
+    that adds them.
+
+    The replies raise FlowNotFound, Refused (flow-ended), StaleClaim, TaskNotFound (for a parent),
+    Conflict (for a child that has started) and Refused (dependency-cycle).
+    """
+    staging_id = ""
+    if len(steps) > PAGE_STEPS_MAX:
+        staging = StagedAddition(flow_id, steps, edges)
+        yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
+        staging_id = staging.id
+        page = staging.arguments()
+    else:
+        page = encode_addition(flow_id, steps, edges)
+    args = (flow_id, added_by, "!" if force else "", "", staging_id, *page)
+    yield Call(
+        "flows/add_tasks", shard_of(flow_id), args, lambda reply: _check_addition(reply, flow_id)
+    )
+
+
+def _stage_pages(staging: StagedAddition, flow_id: str, force: str) -> Iterator[Call[None]]:
+    offset = 0
+    for page in staging.pages:
+        args = (staging.id, offset, force, flow_id, *page)
+        yield Call(
+            "flows/stage_page", shard_of(flow_id), args, lambda reply: _check_staged(reply, flow_id)
+        )
+        offset += int(page[1])
+
+
+def _check_staged(reply: Any, flow_id: str) -> None:
+    if reply == b"taken":
+        raise DuplicateTask(
+            f"A task that was to be added to flow {flow_id} has the id of another task.", id=flow_id
+        )
+    if reply != b"ok":
+        raise _staging_expired(flow_id)
+
+
+def _staging_expired(flow_id: str) -> Conflict:
+    return Conflict(
+        f"The tasks for flow {flow_id} are not complete: they are deleted if they are not added "
+        "within an hour. Add them again from the first page.",
+        id=flow_id,
+        state="swept",
+    )
+
+
+def add_dependent_task(
+    task: TaskRequest, parents: Sequence[Edge], *, delay_ms: int = 0, force: bool = False
+) -> Call[None]:
+    """Enqueue a task that waits for other tasks, without a flow.
+
+    delay_ms: time between the end of the last parent and the start. The reply raises TaskNotFound
+    for a parent that does not exist. The call may be repeated.
+    """
+    step = PlannedStep(
+        id=task.id,
+        key="",
+        template=task.template,
+        args=task.args,
+        delay_ms=delay_ms,
+        parents=tuple(parents),
+    )
+    page = encode_addition("", [step], ())
+    args = ("", "", "!" if force else "", task.mailbox, "", *page)
+    return Call(
+        "flows/add_tasks", shard_of(task.id), args, lambda reply: _check_addition(reply, "")
+    )
+
+
+def _check_addition(reply: Any, flow_id: str) -> None:
+    outcome, *facts = (word.decode() for word in reply)
+    match outcome:
+        case "ok":
+            return
+        case "missing":
+            raise not_found(flow_id)
+        case "ended":
+            raise Refused(
+                f"Flow {flow_id} is {facts[0]}: tasks cannot be added any more.",
+                code="flow-ended",
+                id=flow_id,
+                state=facts[0],
+            )
+        case "gap":
+            raise _staging_expired(flow_id)
+        case "stale":
+            raise StaleClaim(
+                "The task that adds tasks to its flow has lost its claim: nothing was added.",
+                id=flow_id,
+            )
+        case "unknown":
+            raise TaskNotFound(
+                f"There is no task {facts[0]} to wait for: it never existed, has expired, or is on "
+                "another shard.",
+                id=facts[0],
+            )
+        case "late":
+            state = BY_LETTER[facts[1]].value
+            raise Conflict(
+                f"Task {facts[0]} is {state}: it cannot wait for another task any more.",
+                id=facts[0],
+                state=state,
+            )
+    shown = facts if len(facts) <= SHOWN_MAX else [*facts[: SHOWN_MAX - 1], "...", facts[-1]]
+    raise Refused(
+        f"Tasks would wait for each other: {' for '.join(shown)}. Leave out one of these edges.",
+        code="dependency-cycle",
+        path=facts,
+    )
+
+
+def not_found(flow_id: str) -> FlowNotFound:
+    """The error for a flow that does not exist."""
+    return FlowNotFound(
+        f"There is no flow {flow_id}: it never existed, or has expired.", id=flow_id
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class PageResult:
+    """The progress of an operation on a whole flow."""
+
+    more: bool
+    """Whether another call is needed."""
+    offset: int = 0
+    """The offset of the next call of `cancel`."""
+    left: int = 0
+    """After the last call: tasks that have not ended."""
+
+
+def cancel(
+    flow_id: str, *, offset: int = 0, limit: int = PAGE, reason: str = "its flow was cancelled"
+) -> Call[PageResult]:
+    """Cancel a page of the tasks of a flow; repeat it until there are no more.
+
+    The reply raises FlowNotFound, Refused (flow-ended).
+    """
+
+    def read(reply: Any) -> PageResult:
+        match reply[0]:
+            case b"more":
+                return PageResult(more=True, offset=int(reply[1]))
+            case b"done":
+                return PageResult(more=False, left=int(reply[1]))
+            case b"ended":
+                state = reply[1].decode()
+                raise Refused(
+                    f"Flow {flow_id} is {state} already.",
+                    code="flow-ended",
+                    id=flow_id,
+                    state=state,
+                )
+        raise not_found(flow_id)
+
+    args = (flow_id, offset, limit, reason[:200])
+    return Call("flows/cancel", shard_of(flow_id), args, read)
+
+
+def retry(flow_id: str, *, retry_id: str, limit: int = PAGE) -> Call[PageResult]:
+    """Retry a page of the tasks that did not succeed; repeat it until there are no more.
+
+    retry_id: from `new_retry_id`, the same for all calls of one retry. The reply raises
+    FlowNotFound, and Conflict if the flow neither failed nor was cancelled.
+    """
+
+    def read(reply: Any) -> PageResult:
+        match reply[0]:
+            case b"more":
+                return PageResult(more=True)
+            case b"done":
+                return PageResult(more=False, left=int(reply[1]))
+            case b"state":
+                state = reply[1].decode()
+                raise Conflict(
+                    f"Flow {flow_id} is {state}: it can be retried if it fails or is cancelled.",
+                    id=flow_id,
+                    state=state,
+                )
+        raise not_found(flow_id)
+
+    return Call("flows/retry", shard_of(flow_id), (flow_id, retry_id, limit), read)
+
+
+def new_retry_id() -> str:
+    """An id that the calls of one retry share."""
+    return new_id()
+
+
+def delete(flow_id: str, *, limit: int = PAGE) -> Call[PageResult]:
+    """Delete a page of an ended flow; repeat it until there is no more.
+
+    The reply raises Conflict if the flow has not ended.
+    """
+
+    def read(reply: Any) -> PageResult:
+        if reply[0] == b"state":
+            state = reply[1].decode()
+            raise Conflict(
+                f"Flow {flow_id} is {state}: cancel it before you delete it.",
+                id=flow_id,
+                state=state,
+            )
+        return PageResult(more=reply[0] == b"more")
+
+    return Call("flows/delete", shard_of(flow_id), (flow_id, limit), read)

@@ -1,0 +1,291 @@
+"""Conditions on the result of a parent: `quality_score > 0.8 and not flagged`.
+
+A condition is written as text and sent to Redis as a JSON tree. lua/lib/condition.lua evaluates it
+in the script that ends the parent, and describes what the trees mean. Python's parser reads the
+text; nothing is executed, and whatever is not in this table is refused.
+
+    text                        tree
+    score > 0.8                 [">", ["get", "score"], 0.8]
+    result.tags[0] == "new"     ["==", ["get", "tags", 0], "new"]
+    a < b <= 3                  ["and", ["<", ["get", "a"], ["get", "b"]], ["<=", ["get", "b"], 3]]
+    not flagged                 ["not", ["get", "flagged"]]
+    kind in ["x", "y"]          ["in", ["get", "kind"], ["lit", ["x", "y"]]]
+    len(files) > 10             [">", ["len", ["get", "files"]], 10]
+    has(report.error)           ["has", "report", "error"]
+
+A name is a field of the result; `result` is all of it. Names and texts are compared as they are
+written, by code point. Other fields are named as `result["m²"]`.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import math
+import re
+import warnings
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final, NoReturn
+
+from coordq.base.number_validation import is_number, is_whole
+from coordq.errors import InvalidFlow
+
+TEXT_MAX: Final = 1000
+"""Characters."""
+DEPTH_MAX: Final = 24
+"""Levels of operations. Redis allows 32, since a branch may add a few."""
+SIZE_MAX: Final = 200
+"""Operations and values in one condition."""
+ENCODED_MAX: Final = 8192
+"""Bytes of a tree as JSON."""
+EXACT_MAX: Final = 2**53
+"""Larger integers are not exact as doubles."""
+SHOWN_MAX: Final = 40
+"""Characters of a wrong part that an error message shows."""
+
+_OPERATORS: Final[dict[type, str]] = {
+    ast.Eq: "==",
+    ast.NotEq: "!=",
+    ast.Is: "==",
+    ast.IsNot: "!=",
+    ast.Lt: "<",
+    ast.LtE: "<=",
+    ast.Gt: ">",
+    ast.GtE: ">=",
+    ast.In: "in",
+    ast.NotIn: "not in",
+}
+_CONSTANTS: Final = {"true": True, "false": False, "null": None}
+_OTHER_OPERATORS: Final = {"&&": "and", "||": "or", "===": "==", "!": "not", "=": "=="}
+_ALLOWED: Final = (
+    "use names of fields, texts, numbers, and or not, == != < <= > >= in, len(...) and has(...)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """A parsed condition."""
+
+    text: str
+    tree: Any
+    """Nested tuples, which become the lists shown above."""
+
+    def encode(self) -> str:
+        """The tree as JSON, for Redis."""
+        return json.dumps(self.tree, separators=(",", ":"), ensure_ascii=False)
+
+    def negated(self) -> Condition:
+        """The condition that holds whenever this one does not."""
+        return Condition(f"not ({self.text})", ("not", self.tree))
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def all_of(conditions: Iterable[Condition]) -> Condition:
+    """The condition that all of these hold.
+
+    Raises InvalidFlow (invalid-condition) if it becomes too long.
+    """
+    parts = list(conditions)
+    if len(parts) == 1:
+        return parts[0]
+    texts = (one.text if one.text.startswith("not (") else f"({one.text})" for one in parts)
+    return _check_size(Condition(" and ".join(texts), ("and", *(one.tree for one in parts))))
+
+
+def parse(text: object) -> Condition:
+    """Parse a condition. Raises InvalidFlow (invalid-condition) with the place of the mistake."""
+    if not isinstance(text, str):
+        kind = type(text).__name__
+        _refuse(text, 0, f"it is {kind}, not text: write something like 'score > 0.8'")
+    return _parsed(text)
+
+
+@lru_cache(maxsize=1024)
+def _parsed(text: str) -> Condition:
+    if not text.strip():
+        _refuse(text, 0, "it is empty: write something like score > 0.8")
+    if len(text) > TEXT_MAX:
+        _refuse(text, 0, f"it has over {TEXT_MAX:,} characters: decide it in a task")
+    line = re.sub(r"\r\n?|\n", " ", text).strip()
+    return _check_size(Condition(line, _ConditionParser(line).read()))
+
+
+def _check_size(condition: Condition) -> Condition:
+    if _depth(condition.tree) > DEPTH_MAX:
+        _refuse(condition.text, 0, f"it is nested more than {DEPTH_MAX} levels deep: split it")
+    if len(condition.encode().encode()) > ENCODED_MAX:
+        _refuse(condition.text, 0, f"it takes over {ENCODED_MAX:,} bytes: decide it in a task")
+    return condition
+
+
+def _depth(tree: Any) -> int:
+    return 1 + max(map(_depth, tree[1:]), default=0) if isinstance(tree, tuple) else 0
+
+
+def _refuse(text: Any, at: int, why: str) -> NoReturn:
+    shown = repr(text) if len(repr(text)) <= 2 * SHOWN_MAX else f"{repr(text)[: 2 * SHOWN_MAX]}..."
+    where = f", at character {at + 1}" if at else ""
+    raise InvalidFlow(
+        f"condition {shown}{where}: {why}.", code="invalid-condition", condition=text, at=at
+    )
+
+
+class _ConditionParser:
+    """Turns a line of text into a tree."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self._size = 0
+        self._uses_result = False
+        self._parsers: dict[type, Callable[[Any], Any]] = {
+            ast.BoolOp: self._boolean,
+            ast.UnaryOp: self._unary,
+            ast.Compare: self._comparison,
+            ast.Call: self._call,
+            ast.Constant: self._constant,
+            ast.List: self._list,
+            ast.Tuple: self._list,
+            ast.Name: self._name,
+            ast.Attribute: self._get,
+            ast.Subscript: self._get,
+        }
+
+    def read(self) -> Any:
+        try:
+            tree = self._tree(self._parsed())
+        except RecursionError:
+            _refuse(self.text, 0, "it is nested too deep to be read: split it")
+        if not self._uses_result:
+            _refuse(self.text, 0, "it does not use the result: name one of its fields")
+        return tree
+
+    def _parsed(self) -> ast.expr:
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # unknown escapes in a text are allowed
+                return ast.parse(self.text, mode="eval").body
+        except SyntaxError as error:
+            at = len(self.text) if error.offset == 0 else (error.offset or 1) - 1  # 0: at the end
+            _refuse(self.text, at, self._hint(error.msg))
+        except (ValueError, MemoryError):
+            _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")
+
+    def _hint(self, message: str) -> str:
+        bare = self.text
+        for operator in ("!=", "<=", ">=", " == "):
+            bare = bare.replace(operator, " ")
+        for operator, better in _OTHER_OPERATORS.items():
+            if operator in bare:
+                return f"there is no {operator!r} here: write `{better}`"
+        return f"this cannot be read ({message}): write something like score > 0.8"
+
+    def _refuse_node(self, node: ast.expr, why: str) -> NoReturn:
+        before = self.text.encode()[: node.col_offset].decode(errors="replace")
+        source = ast.get_source_segment(self.text, node) or type(node).__name__
+        shown = source if len(source) <= SHOWN_MAX else f"{source[: SHOWN_MAX - 3]}..."
+        _refuse(self.text, len(before), f"{shown!r} {why}")
+
+    def _tree(self, node: ast.expr) -> Any:
+        self._size += 1
+        if self._size > SIZE_MAX:
+            _refuse(self.text, 0, f"it has over {SIZE_MAX} parts: decide it in a task")
+        read = self._parsers.get(type(node))
+        if read is None:
+            self._refuse_node(node, f"cannot be used in a condition: {_ALLOWED}")
+        return read(node)
+
+    def _boolean(self, node: ast.BoolOp) -> Any:
+        word = "and" if isinstance(node.op, ast.And) else "or"
+        return (word, *map(self._tree, node.values))
+
+    def _unary(self, node: ast.UnaryOp) -> Any:
+        if isinstance(node.op, ast.Not):
+            return ("not", self._tree(node.operand))
+        number = getattr(node.operand, "value", None)
+        if not isinstance(node.op, ast.USub) or not is_number(number):
+            self._refuse_node(node, f"cannot be used in a condition: {_ALLOWED}")
+        return -self._tree(node.operand)
+
+    def _comparison(self, node: ast.Compare) -> Any:
+        values = [self._tree(one) for one in (node.left, *node.comparators)]
+        parts = []
+        for operator, left, right in zip(node.ops, values, values[1:], strict=False):
+            word = _OPERATORS[type(operator)]
+            found = (word.removeprefix("not "), left, right)
+            parts.append(("not", found) if word == "not in" else found)
+        return parts[0] if len(parts) == 1 else ("and", *parts)
+
+    def _call(self, node: ast.Call) -> Any:
+        name = getattr(node.func, "id", "")
+        if name not in ("len", "has") or len(node.args) != 1 or node.keywords:
+            self._refuse_node(node, f"cannot be called here: {_ALLOWED}")
+        path = self._path(node.args[0])
+        return ("len", ("get", *path)) if name == "len" else ("has", *path)
+
+    def _constant(self, node: ast.Constant) -> Any:
+        value = node.value
+        if value is None or isinstance(value, bool):
+            return value
+        if isinstance(value, str):
+            return self._text(node, value)
+        if not isinstance(value, int | float):
+            self._refuse_node(node, "is not a text, a number, true, false or null")
+        if not math.isfinite(value) or (isinstance(value, int) and value > EXACT_MAX):
+            self._refuse_node(node, "is too large a number to be compared exactly")
+        return value
+
+    def _text(self, node: ast.expr, text: str) -> str:
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            self._refuse_node(node, "holds half a surrogate pair, which is not Unicode")
+        return text
+
+    def _list(self, node: ast.List | ast.Tuple) -> Any:
+        members = tuple(self._tree(one) for one in node.elts)
+        for one, tree in zip(node.elts, members, strict=True):
+            if isinstance(tree, tuple):
+                self._refuse_node(one, "cannot be in a list: write texts and numbers")
+        return ("lit", members)
+
+    def _name(self, node: ast.Name) -> Any:
+        name = self._as_written(node)
+        return _CONSTANTS[name] if name in _CONSTANTS else self._get(node)
+
+    def _as_written(self, node: ast.Name | ast.Attribute) -> str:
+        """A name from the text. Python's parser changes some letters, such as the micro sign."""
+        source = self.text.encode()[node.col_offset : node.end_col_offset].decode()
+        return source.rpartition(".")[2].strip()
+
+    def _get(self, node: ast.expr) -> Any:
+        return ("get", *self._path(node))
+
+    def _path(self, node: ast.expr) -> list[str | int]:
+        """The path into the result that a name with attributes and indexes describes."""
+        self._uses_result = True
+        steps: list[str | int] = []
+        inner = node
+        while not isinstance(inner, ast.Name):
+            step, inner = self._step(inner)
+            steps.append(step)
+        if (name := self._as_written(inner)) != "result":
+            steps.append(name)
+        return steps[::-1]
+
+    def _step(self, node: ast.expr) -> tuple[str | int, ast.expr]:
+        """The last step of a path, and the path before it."""
+        if isinstance(node, ast.Attribute):
+            return self._as_written(node), node.value
+        if isinstance(node, ast.Subscript):
+            match node.slice:
+                case ast.Constant(value=str() as word):
+                    return self._text(node, word), node.value
+                case ast.Constant() | ast.UnaryOp():
+                    at = self._tree(node.slice)
+                    if is_whole(at):
+                        return at, node.value
+        return self._refuse_node(node, 'is not a path: write a.b, a["b"] or a[0]')

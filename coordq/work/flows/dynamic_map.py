@@ -1,0 +1,105 @@
+"""The built-in task `coordq.expand`: a map over a result, with one task for each item of a list.
+
+The list exists only when the parent has ended, so a flow contains one such step for the whole map.
+Every worker can run it. Its arguments are filled in like those of other tasks
+(`result_refs.open_all`):
+
+    over       the list, from the result of the parent
+    key        the prefix of the keys: "audit" creates "audit.0", "audit.1", ...
+    spec       the spec line of each task
+    delay_ms   the delay of each task
+    args       arguments that all tasks share
+    inputs     shared arguments that come from other tasks, in the format of `$from`
+    into       the parameter that gets the item; null if an item is an object of arguments
+    then       [[<id>, <on>, <policy>], ...]: the steps that wait for all tasks
+
+The worker adds the tasks and edges to the flow in one call of lua/flows/add_tasks, and returns the
+list of their ids, from which inputs such as `<id>*` are resolved. The children also wait for this
+step, so none can start before all edges exist. The ids are derived from the id of the step and the
+index of the item, so running the step again after a crash creates no second set of tasks.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from coordq.base.ids import child_id
+from coordq.errors import InvalidArguments
+from coordq.work.flows.model import EDGES_INTO_MAX, Edge, PlannedStep
+from coordq.work.tasks.options import TaskTemplate
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.result_refs import FROM
+from coordq.work.tasks.spec import read_spec
+
+
+@dataclass(frozen=True, slots=True)
+class Expansion:
+    """The tasks and edges that a map adds to its flow."""
+
+    steps: tuple[PlannedStep, ...]
+    """They have no parents, so they can run at once."""
+    edges: tuple[tuple[str, Edge], ...]
+    """Pairs of a child and an edge from its parent."""
+
+    @property
+    def result(self) -> list[str]:
+        """The result of the step: the ids of its tasks, in the order of the list."""
+        return [step.id for step in self.steps]
+
+
+def expand(task_id: str, args: Mapping[str, Any]) -> Expansion:
+    """The tasks that the step `task_id` creates. Equal arguments give equal tasks.
+
+    Raises InvalidArguments, for which a retry is useless, and PayloadTooLarge.
+    """
+    items = args.get("over")
+    if not isinstance(items, list):
+        _refuse(args, f"its input is {type(items).__name__}, not a list")
+    if len(items) > EDGES_INTO_MAX:
+        _refuse(args, f"it maps over {len(items):,} items; {EDGES_INTO_MAX:,} are allowed")
+    template = _template(args["spec"])
+    steps = tuple(
+        PlannedStep(
+            id=child_id(task_id, str(index)),
+            key=f"{args['key']}.{index}",
+            template=template,
+            args=_item_args(args, index, item, template.spec.name),
+            delay_ms=args["delay_ms"],
+        )
+        for index, item in enumerate(items)
+    )
+    edges = tuple(
+        (child, Edge(step.id, on, policy)) for child, on, policy in args["then"] for step in steps
+    )
+    return Expansion(steps, edges)
+
+
+def _template(spec: str) -> TaskTemplate:
+    return TaskTemplate(
+        spec=read_spec(spec.encode()),
+        spec_line=spec,
+        delay="0",
+        on_full="force",
+        on_full_timeout_s=0,
+        reject_duplicate=False,
+    )
+
+
+def _item_args(args: Mapping[str, Any], index: int, item: Any, name: str) -> bytes:
+    item_args = {args["into"]: item} if args["into"] is not None else item
+    if not isinstance(item_args, Mapping):
+        _refuse(args, f"item {index} is not an object of arguments: give into= to name a parameter")
+    if FROM in item_args:
+        _refuse(args, f"item {index} has a field {FROM!r}, which is not a parameter")
+    if not args["inputs"]:
+        return dump_args(name, {**args["args"], **item_args})
+    inputs = {param: ref for param, ref in args["inputs"].items() if param not in item_args}
+    return dump_args(name, {**args["args"], **item_args, FROM: inputs})
+
+
+def _refuse(args: Mapping[str, Any], why: str) -> NoReturn:
+    key = json.dumps(args.get("key"))
+    raise InvalidArguments(f"The map {key} cannot be expanded: {why}.", task=args.get("key"))

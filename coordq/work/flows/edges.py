@@ -1,0 +1,204 @@
+"""Turns the options `after`, `on`, `if_failed`, `when`, `need` and `first` into edges."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_whole
+from coordq.work.flows.condition_parser import Condition, parse
+from coordq.work.flows.model import EDGES_INTO_MAX, OUTCOMES, POLICIES, refuse
+from coordq.work.flows.step import EdgeSpec, FlowProtocol, Link, Step, StepGroup, Value, inputs_of
+
+_IF_FAILED: Final = POLICIES[:3]
+"""Values of `if_failed`; the policy `ignore` follows from need= or first=."""
+
+
+@dataclass(frozen=True, slots=True)
+class EdgeOptions:
+    """The options that say when a task may start, see `Flow.task`."""
+
+    after: Any = ()
+    of: Any = None
+    on: str | None = None
+    if_failed: str | None = None
+    when: Condition | str | None = None
+    unless: Condition | str | None = None
+    need: int | None = None
+    first: int | None = None
+    cancel_losers: bool = False
+
+
+class EdgeBuilder:
+    """Creates the edges into one new step."""
+
+    def __init__(self, flow: FlowProtocol, key: str, options: EdgeOptions) -> None:
+        self.flow = flow
+        self.key = key
+        self.options = options
+        self.edges: dict[Step, EdgeSpec] = {}
+
+    def build(self, inputs: Mapping[str, Value]) -> dict[Step, EdgeSpec]:
+        """The edges from all parents: those in `after`, and the steps that inputs come from.
+
+        Raises InvalidFlow.
+        """
+        self._check_choices(self.options.on, self.options.if_failed)
+        for link in links(self.flow, self.key, self.options.after):
+            self._add_link(link)
+        for step, marks in _marks(inputs).items():
+            check_owner(self.flow, self.key, step)
+            if step not in self.edges:
+                self.edges[step] = self._edge(self.options.on or _implied_on(marks), None)
+        self._add_condition()
+        return self.edges
+
+    @property
+    def need(self) -> int:
+        """How many edges must be met; 0 if need= and first= were not given. Raises InvalidFlow."""
+        need, first = self.options.need, self.options.first
+        if need is not None and first is not None:
+            self._refuse("need and first exclude each other: give one")
+        for name, value in (("need", need), ("first", first)):
+            if value is not None and not is_whole(value, 1, EDGES_INTO_MAX):
+                self._refuse(f"{name}={value!r}: give a number of parents, from 1")
+        if not isinstance(self.options.cancel_losers, bool):
+            self._refuse(f"cancel_losers={self.options.cancel_losers!r}: give True or False")
+        if self.options.cancel_losers and first is None:
+            self._refuse("cancel_losers needs first=: it cancels the parents that are not needed")
+        return need or first or 0
+
+    def _add_link(self, link: Link) -> None:
+        if link.step in self.edges:
+            self._refuse(f"it comes after {link.step.key!r} twice: give it once, perhaps with on=")
+        self._check_choices(link.on, link.if_failed)
+        when = parse(link.when) if isinstance(link.when, str) else link.when
+        on = link.on or self.options.on or "success"
+        self.edges[link.step] = self._edge(on, link.if_failed)
+        if when is not None:
+            self._set_condition(link.step, when)
+
+    def _edge(self, on: str, if_failed: str | None) -> EdgeSpec:
+        policy = if_failed or self.options.if_failed
+        if on != "success":
+            if if_failed:
+                self._refuse(f"if_failed={if_failed!r} goes with on='success', not with on={on!r}")
+            return EdgeSpec(on)
+        if self.options.need is None and self.options.first is None:
+            return EdgeSpec(on, policy or "fail")
+        if policy:
+            self._refuse("need and first decide what failed parents mean: leave if_failed out")
+        return EdgeSpec(on, "ignore")
+
+    def _check_choices(self, on: str | None, if_failed: str | None) -> None:
+        if on is not None and on not in OUTCOMES:
+            self._refuse(f"on={on!r}: use one of {', '.join(OUTCOMES)}")
+        if if_failed is not None and if_failed not in _IF_FAILED:
+            hint = "write need=1" if if_failed == "ignore" else f"use {', '.join(_IF_FAILED)}"
+            self._refuse(f"if_failed={if_failed!r}: {hint}")
+
+    def _add_condition(self) -> None:
+        when, unless = self.options.when, self.options.unless
+        if when is not None and unless is not None:
+            self._refuse("when and unless exclude each other: write one, with `and not`")
+        given = when if when is not None else unless
+        if given is None:
+            if self.options.of is not None:
+                self._refuse("of= names the result that a condition is about: add when= or unless=")
+            return
+        condition = parse(given) if not isinstance(given, Condition) else given
+        step = self._condition_parent()
+        self._set_condition(step, condition.negated() if when is None else condition)
+
+    def _condition_parent(self) -> Step:
+        """The parent whose result the condition is about."""
+        if self.options.of is None:
+            if not self.edges:
+                self._refuse("a condition is about a parent's result: give after= or of=")
+            return next(iter(self.edges))
+        step = self.options.of
+        if not isinstance(step, Step):
+            self._refuse(f"of={step!r:.60}: give one step")
+        check_owner(self.flow, self.key, step)
+        if step not in self.edges:
+            self.edges[step] = self._edge(self.options.on or "success", None)
+        return step
+
+    def _set_condition(self, parent: Step, condition: Condition) -> None:
+        set_condition(self.flow, self.key, parent, self.edges[parent], condition)
+
+    def _refuse(self, why: str) -> NoReturn:
+        refuse(self.flow.name, self.key, why)
+
+
+def set_condition(
+    flow: FlowProtocol, key: str, parent: Step, edge: EdgeSpec, condition: Condition
+) -> None:
+    """Give the edge from `parent` to the step `key` a condition. Raises InvalidFlow."""
+    why = ""
+    if edge.on != "success":
+        why = f"a condition on {parent.key!r} needs its result: use on='success'"
+    elif edge.condition is not None:
+        why = f"its edge from {parent.key!r} has a condition: {edge.condition.text}"
+    elif flow.is_dynamic_map(parent):
+        why = f"{parent.key!r} is many tasks: put the condition on a task after it"
+    elif parent.kind == "timer":
+        why = f"timer {parent.key!r} has no result for a condition"
+    if why:
+        refuse(flow.name, key, why)
+    edge.condition = condition
+
+
+def links(flow: FlowProtocol, key: str, after: Any) -> Iterator[Link]:
+    """All parents in `after`, the value of an option of the step `key`. Raises InvalidFlow."""
+    parents: Iterable[Any] = after if isinstance(after, list | tuple | set) else (after,)
+    for parent in parents:
+        if isinstance(parent, StepGroup):
+            for step in parent.awaited_steps:
+                check_owner(flow, key, step)
+                yield Link(step)
+            continue
+        link = Link(parent) if isinstance(parent, Step) else parent
+        if not isinstance(link, Link):
+            refuse(flow.name, key, f"after={parent!r:.60}: give steps and groups of this flow")
+        check_owner(flow, key, link.step)
+        yield link
+
+
+def check_owner(flow: FlowProtocol, key: str, step: Step) -> None:
+    """Raise InvalidFlow for a step of another flow."""
+    if step.flow is not flow:
+        refuse(
+            flow.name,
+            key,
+            f"{step.key!r} belongs to flow {step.flow.name!r}: add that flow with include()",
+            parent=step.key,
+        )
+
+
+def check_key(flow: str, key: object) -> str:
+    """Return `key` if it is a valid key of a step.
+
+    Raises InvalidInput (invalid-name), InvalidFlow.
+    """
+    if not isinstance(key, str):
+        refuse(flow, "", f"key={key!r:.60} is not text")
+    return check_name("key", key)
+
+
+def _marks(inputs: Mapping[str, Value]) -> dict[Step, set[str]]:
+    """The marks with which each step is used in inputs, see `work/tasks/result_refs.py`."""
+    found: dict[Step, set[str]] = {}
+    for value in inputs.values():
+        for one in inputs_of(value):
+            found.setdefault(one.step, set()).add(one.mark)
+    return found
+
+
+def _implied_on(marks: set[str]) -> str:
+    """The option `on` that follows from what a task uses of a parent."""
+    if marks == {""}:
+        return "success"
+    return "failure" if marks == {"!"} else "always"

@@ -1,0 +1,249 @@
+"""Encodes plans as pages of arguments for the scripts of lua/flow.
+
+lua/lib/add_flow_tasks.lua and lua/lib/edge_rules.lua describe the format.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+from coordq.base.ids import child_id
+from coordq.engine.call import Argument
+from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.tasks.spec import DEPENDS_ON_MAX
+
+PAGE_STEPS_MAX: Final = 500
+"""Steps in one call."""
+PAGE_BYTES_MAX: Final = 4 * 2**20
+"""A page ends when its arguments and edges take more than this."""
+EDGE_BYTES: Final = 100
+"""Estimated size of an edge."""
+SPEC_EDGES_MAX: Final = 8
+"""Edges in the spec of a task. If it has more children, all edges are in a list."""
+_ON: Final = {"success": "s", "failure": "f", "always": "a"}
+_POLICY: Final = {"fail": "f", "skip": "s", "continue": "c", "ignore": "i"}
+_WAITS: Final = {"task": "", "approval": "a", "timer": "t"}
+ROOT: Final = "af"
+"""An edge that is always met. It makes steps without parents wait for the start of the flow."""
+
+
+def edge_text(child: str, edge: Edge, counted: str = "") -> str:
+    """An edge in the record of the parent. counted: "" for the only edge of a child."""
+    return f"{child}{_ON[edge.on]}{_POLICY[edge.policy]}{counted}"
+
+
+def has_single_edge(step: PlannedStep) -> bool:
+    """Whether a single edge without a condition decides, so that nothing has to be counted."""
+    return len(step.parents) == 1 and step.need <= 1 and step.parents[0].condition is None
+
+
+def edges_into(step: PlannedStep, *, counted: bool = False) -> Iterator[tuple[str, str]]:
+    """Pairs of parent and encoded edge. counted: number the edge even if there is only one."""
+    if step.callback_on:
+        return
+    if has_single_edge(step) and not counted:
+        yield step.parents[0].parent, edge_text(step.id, step.parents[0])
+        return
+    conditions = 0
+    for edge in step.parents:
+        conditions += edge.condition is not None
+        number = f"{conditions if edge.condition is not None else 0}{'!' if step.early else ''}"
+        yield edge.parent, edge_text(step.id, edge, number)
+
+
+def encode_need(step: PlannedStep) -> list[Argument]:
+    """The conditions under which a step with several parents starts."""
+    losers = "".join(edge.parent for edge in step.parents) if step.cancel_losers else ""
+    conditions = [edge.condition.encode() for edge in step.parents if edge.condition is not None]
+    return [
+        step.id,
+        len(step.parents),
+        step.need,
+        losers or int(step.early),
+        len(conditions),
+        *conditions,
+    ]
+
+
+def encode_graph(steps: Sequence[PlannedStep], links: Sequence[tuple[str, Edge]] = ()) -> str:
+    """The graph as people see it. links: edges into tasks that exist already."""
+    edges = [(step.id, edge) for step in steps for edge in step.parents]
+    return json.dumps(
+        {
+            "nodes": [
+                [step.id, step.key, step.template.spec.name, step.template.spec.queue, step.kind]
+                for step in steps
+            ],
+            "edges": [
+                [edge.parent, child, edge.on, edge.policy, edge.condition and edge.condition.text]
+                for child, edge in (*edges, *links)
+            ],
+        },
+        separators=(",", ":"),
+        ensure_ascii=False,
+    )
+
+
+def encode_spec(
+    flow: str, step: PlannedStep, edges: Sequence[str] = (), fallback_of: str = ""
+) -> str:
+    """The spec line of a step. flow: "" for a task without a flow."""
+    options = {
+        "f": flow,
+        "e": ",".join(edges),
+        "k": step.fallback,
+        "a": fallback_of,
+        "D": step.delay_ms,
+        "w": f"s:{quote(step.signal, safe='')}" if step.kind == "signal" else _WAITS[step.kind],
+        "E": step.callback_on[:1],
+        "O": step.occurrence if step.occurrence > 1 else "",
+        # in a flow, the graph has the parents
+        "B": "" if flow else ",".join(edge.parent for edge in step.parents[:DEPENDS_ON_MAX]),
+    }
+    given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    return step.template.spec_line + given
+
+
+class FlowEncoder:
+    """Iterates over the pages of a plan.
+
+    into: the id of an existing flow that the steps are added to, or "".
+    joins: edges without conditions from these steps to tasks of that flow, each with its child.
+
+    Edges from tasks of that flow to these steps are left out.
+    """
+
+    def __init__(
+        self, plan: FlowPlan, *, into: str = "", joins: Sequence[tuple[str, Edge]] = ()
+    ) -> None:
+        self.plan = plan
+        self._into = into
+        self._children: dict[str, list[str]] = {step.id: [] for step in plan.steps}
+        self._joins: dict[str, list[tuple[str, Edge]]] = {}
+        self._fallback_of = {step.fallback: step.id for step in plan.steps if step.fallback}
+        for step in plan.steps:
+            for parent, text in edges_into(step):
+                if parent in self._children:
+                    self._children[parent].append(text)
+        for child, edge in joins:
+            self._joins.setdefault(edge.parent, []).append((child, edge))
+
+    def __iter__(self) -> Iterator[tuple[Argument, ...]]:
+        """The arguments of each call of flows/stage_page, without the first four."""
+        page: list[PlannedStep] = []
+        size = 0
+        for step in self.plan.steps:
+            page.append(step)
+            size += len(step.args) + EDGE_BYTES * len(step.parents)
+            if len(page) == PAGE_STEPS_MAX or size > PAGE_BYTES_MAX:
+                yield self._page(page)
+                page, size = [], 0
+        if page:
+            yield self._page(page)
+
+    def _page(self, steps: Sequence[PlannedStep]) -> tuple[Argument, ...]:
+        joins = [join for step in steps for join in self._joins.get(step.id, ())]
+        args: list[Argument] = [encode_graph(steps, joins), len(steps)]
+        needs: list[Argument] = []
+        counted = 0
+        for step in steps:
+            edges = self._children[step.id]
+            listed = self._has_edge_list(step.id)
+            single = not step.parents or step.callback_on or has_single_edge(step)
+            flags = ("" if single else "n") + ("m" if listed else "")
+            fallback_of = self._fallback_of.get(step.id, "")
+            flow = self._into or self.plan.id
+            spec = encode_spec(flow, step, () if listed else edges, fallback_of)
+            args += (step.id, flags or "-", spec, step.args)
+            if not single:
+                counted += 1
+                needs += encode_need(step)
+        return (*args, counted, *needs, *encode_lists(self._lists(steps)))
+
+    def _lists(self, steps: Sequence[PlannedStep]) -> Mapping[str, Sequence[str]]:
+        """The edges into these steps that are not in the spec of a parent."""
+        lists: dict[str, list[str]] = {}
+        for step in steps:
+            if not step.parents and not step.is_fallback and not step.callback_on:
+                lists.setdefault(self.plan.id, []).append(f"{step.id}{ROOT}")
+            for parent, text in edges_into(step):
+                if self._has_edge_list(parent):
+                    lists.setdefault(parent, []).append(text)
+            for child, edge in self._joins.get(step.id, ()):
+                lists.setdefault(step.id, []).append(edge_text(child, edge, "0?"))
+        return lists
+
+    def _has_edge_list(self, parent: str) -> bool:
+        """Whether the edges of a task are in a list, not in its spec."""
+        return parent in self._joins or len(self._children.get(parent, ())) > SPEC_EDGES_MAX
+
+
+def encode_lists(lists: Mapping[str, Sequence[str]]) -> Iterator[Any]:
+    """Lists of edges by parent."""
+    yield len(lists)
+    for parent, edges in lists.items():
+        yield parent
+        yield len(edges)
+        yield from edges
+
+
+def encode_addition(
+    flow: str, steps: Sequence[PlannedStep], edges: Sequence[tuple[str, Edge]]
+) -> tuple[Argument, ...]:
+    """The arguments of flows/add_tasks, without the first five. edges: each with its child."""
+    args: list[Argument] = [encode_graph(steps, edges), len(steps)]
+    fallback_of = {step.fallback: step.id for step in steps if step.fallback}
+    needs: list[Argument] = []
+    new: list[Argument] = []
+    counted = 0
+    for step in steps:
+        single = not step.parents or step.callback_on or (bool(flow) and has_single_edge(step))
+        spec = encode_spec(flow, step, (), fallback_of.get(step.id, ""))
+        args += (step.id, "-" if single else "n", spec, step.args)
+        for parent, text in edges_into(step, counted=not single):
+            new += (parent, step.id, text[22:24], text[24:], "")
+        if not single:
+            counted += 1
+            needs += encode_need(step)
+    new += _links(edges)
+    return (*args, counted, *needs, len(new) // 5, *new)
+
+
+def _links(edges: Sequence[tuple[str, Edge]]) -> Iterator[Argument]:
+    """Edges into tasks that exist already."""
+    for child, edge in edges:
+        condition = "" if edge.condition is None else edge.condition.encode()
+        yield from (edge.parent, child, edge_text("", edge), "?", condition)
+
+
+class StagedAddition:
+    """Steps that are too many for one call: they are staged by pages, then added all at once."""
+
+    def __init__(
+        self, flow: str, steps: Sequence[PlannedStep], edges: Sequence[tuple[str, Edge]]
+    ) -> None:
+        ids = {step.id for step in steps}
+        self.id = child_id(steps[0].id, "staged")
+        """Derived from the first step, so that a repeated attempt continues the first one."""
+        self.steps = tuple(steps)
+        self._ids = ids
+        self._joins = [(child, e) for child, e in edges if e.parent in ids and not e.condition]
+        self._links = [(child, e) for child, e in edges if e.parent not in ids or e.condition]
+        self.pages = FlowEncoder(FlowPlan(self.id, "", self.steps), into=flow, joins=self._joins)
+
+    def arguments(self) -> tuple[Argument, ...]:
+        """The arguments of the final flows/add_tasks, without the first five."""
+        new: list[Argument] = []
+        for step in self.steps:
+            for parent, text in edges_into(step):
+                if parent not in self._ids:
+                    new += (parent, step.id, text[22:24], text[24:], "")
+        new += _links(self._links)
+        graph = encode_graph((), self._links) if self._links else ""
+        amounts = Counter(child for child, _ in self._joins)
+        joins = [word for pair in amounts.items() for word in pair]
+        return (graph, 0, 0, len(new) // 5, *new, len(joins) // 2, *joins)

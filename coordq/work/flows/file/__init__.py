@@ -1,0 +1,1 @@
+"""Flows that are written as YAML or JSON."""

@@ -1,0 +1,378 @@
+"""Flow files: a flow as YAML or JSON, for the command line.
+
+    name: audit
+    options: {queue: audits}             # defaults of all tasks
+    tasks:
+      list_files:
+        args: {repository: "${repository}"}
+      check:
+        map: {over: list_files.changed, into: file}
+      summarize:
+        inputs: {findings: check}
+        if_failed: continue
+      deep_audit:
+        inputs: {report: summarize}
+        when: quality_score < 0.8
+        timeout: 5m
+        fallback: [{task: quick_audit, inputs: {report: summarize, why: $error}}]
+      ship: {approval: "Ship it?", after: deep_audit}
+    returns: summarize
+    on_failure: {task: page}
+
+The key of a task is also its name, unless `task` gives another one. Tasks may be in any order.
+
+`inputs` are results of other tasks: `key`, `key.field.0`, `key!` for the error, `key?` for the
+result or null, `key=` for how it ended, `a | b` for the first that exists, and lists of these. Put
+inputs with ? or ! in quotes inside braces; YAML requires it.
+
+`verdict: {synthesize: [ada, bob]}`, or `{synthesize: {of: ask, same: casefold}}`, compares the
+answers of several tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from coordq.base.file_reader import as_text, as_value
+from coordq.base.wording import did_you_mean
+from coordq.work.flows.compiler import ordered
+from coordq.work.flows.file.values import (
+    FieldReader,
+    check_size,
+    fill_parameters,
+    read_data,
+    read_text,
+)
+from coordq.work.flows.file.values import refuse as refuse_file
+from coordq.work.flows.flow import Flow
+from coordq.work.flows.flow_base import EDGE_OPTIONS, as_list
+from coordq.work.flows.model import OUTCOMES, POLICIES
+from coordq.work.flows.step import ERROR, FirstResult, Step, StepGroup, StepResult
+from coordq.work.tasks.ambiguous_values import from_yaml
+from coordq.work.tasks.options import NAMES
+
+_FLOW_KEYS: Final = (
+    "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
+    "on_success", "on_failure", "milestones",
+)  # fmt: skip
+_KINDS: Final = ("approval", "signal", "timer", "map", "synthesize")
+_TASK_KEYS: Final = ("task", "args", "inputs", "fallback", *_KINDS, *EDGE_OPTIONS, *NAMES)
+_FALLBACK_KEYS: Final = ("task", "args", "inputs", "key", *NAMES)
+"""Also those of callbacks."""
+_LINK_KEYS: Final = ("task", "on", "if_failed", "when")
+_MAP_KEYS: Final = ("over", "into")
+_MILESTONE_KEYS: Final = ("name", "needs", "by")
+_SYNTHESIZE_KEYS: Final = ("of", "same", "at_least")
+_MARKS: Final = ("?", "!", "=")
+_ERROR_INPUT: Final = "$error"
+_INPUT_DOTS_MAX: Final = 100
+
+
+def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
+    """Read a flow file; `parameters` are the values of its `${name}`s. Raises InvalidInput."""
+    return parse_file(read_text(path), path, parameters)
+
+
+def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
+    """Parse the text of the flow file at `path`, as `read_file` does."""
+    return _FlowFileParser(path, {}).parse(_load(text, path, parameters or {}))
+
+
+def parse_standalone(
+    content: str | dict[str, Any], source: str, options: Mapping[str, Any] | None = None
+) -> Flow:
+    """Build a flow from the text or the data of a flow file. Raises InvalidInput.
+
+    source: its name in errors. options: for its steps, unless it has its own.
+    """
+    path = Path(source)
+    data = _load(content, path, {}) if isinstance(content, str) else content
+    return _FlowFileParser(path, options or {}).parse(data)
+
+
+def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+    check_size(len(text), path)
+    data = read_data(text, path)
+    defaults = data.pop("parameters", {})
+    if not isinstance(defaults, dict) or not all(isinstance(v, str) for v in defaults.values()):
+        refuse_file(path, 'parameters: write names with texts, such as {depth: "2"}')
+    filled: dict[str, Any] = fill_parameters(data, {**defaults, **parameters}, path, size=len(text))
+    return filled
+
+
+def _arguments(data: Any) -> Any:
+    """Arguments by name, whose types the handler decides."""
+    return (
+        {name: from_yaml(one) for name, one in data.items()}
+        if isinstance(data, dict)
+        else as_value(data)
+    )
+
+
+class _FlowFileParser(FieldReader):
+    """Builds the flow of one file. default_options: for its steps, unless it has its own."""
+
+    def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
+        super().__init__(path)
+        self.default_options = default_options
+        self.tasks: dict[str, dict[str, Any]] = {}
+        self.steps: dict[str, Step | StepGroup] = {}
+
+    def parse(self, data: dict[str, Any]) -> Flow:
+        self.check_keys("", data, _FLOW_KEYS)
+        if not isinstance(data.get("name"), str):
+            self.refuse("name", "write what the flow is called")
+        tasks = data.get("tasks")
+        if not isinstance(tasks, dict) or not tasks:
+            self.refuse("tasks", "write at least one task, by its key")
+        self.tasks = {key: self._task(key, value) for key, value in tasks.items()}
+        with self.errors_at(""):
+            flow = self._empty_flow(data)
+        parents = {key: self._parents(key, task) for key, task in self.tasks.items()}
+        with self.errors_at("tasks"):
+            order = ordered(flow.name, parents, str)
+        for key in order:
+            with self.errors_at(f"tasks.{key}"):
+                self.steps[key] = self._add_task(flow, key, self.tasks[key])
+        self._add_rest(flow, data)
+        return flow
+
+    def _empty_flow(self, data: dict[str, Any]) -> Flow:
+        options = self.options("options", self.mapping("options", data.get("options", {})), NAMES)
+        ttl = {"ttl": self.duration("ttl", data["ttl"])} if "ttl" in data else {}
+        return Flow(
+            data["name"],
+            description=data.get("description", ""),
+            labels=self.mapping("labels", data.get("labels", {})),
+            **ttl,
+            **{**self.default_options, **options},
+        )
+
+    def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
+        """Add callbacks and milestones, which refer to tasks, and say what the flow returns."""
+        for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
+            if name in data:
+                with self.errors_at(name):
+                    self._add_callback(add, name, data[name])
+        for at, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
+            self._add_milestone(flow, f"milestones[{at}]", milestone)
+        if data.get("returns") is not None:
+            returned: Any = self.steps[self._key("returns", data["returns"])]
+            with self.errors_at("returns"):
+                flow.returns(returned)
+
+    # -- tasks ---------------------------------------------------------------------------------
+
+    def _task(self, key: str, value: Any) -> dict[str, Any]:
+        place = f"tasks.{key}"
+        task: dict[str, Any] = {} if value is None else self.mapping(place, value)
+        self.check_keys(place, task, _TASK_KEYS)
+        kinds = [kind for kind in _KINDS if kind in task]
+        if len(kinds) > 1:
+            self.refuse(place, f"it cannot be {' and '.join(kinds)} at once")
+        return task
+
+    def _parents(self, key: str, task: Mapping[str, Any]) -> list[str]:
+        """The keys of all tasks that must be added to the flow before this one."""
+        place = f"tasks.{key}"
+        found = [self._link_key(place, one) for one in as_list(task.get("after", ()))]
+        found += [self._key(place, task["of"])] if "of" in task else []
+        found += self._input_keys(place, task.get("inputs", {}))
+        for one in as_list(task.get("fallback", ())):
+            if isinstance(one, str) and one in self.tasks:
+                found.append(one)
+            elif isinstance(one, dict):
+                found += self._input_keys(place, one.get("inputs", {}))
+        found += [self._key(place, one) for one in as_list(self._synthesis(place, task)["of"])]
+        over = task["map"].get("over") if isinstance(task.get("map"), dict) else None
+        if isinstance(over, str):
+            found.append(self._split_input(f"{place}.map.over", over)[0])
+        return found
+
+    def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Step | StepGroup:
+        place = f"tasks.{key}"
+        edges: dict[str, Any] = {
+            name: task[name] if name in {"after", "of"} else as_value(task[name])
+            for name in EDGE_OPTIONS
+            if name in task
+        }
+        if "after" in edges:
+            edges["after"] = [self._link(place, one) for one in as_list(edges["after"])]
+        if "of" in edges:
+            edges["of"] = self.steps[self._key(place, edges["of"])]
+        options = {**edges, **self.options(place, task, _TASK_KEYS)}
+        builtin = self._add_builtin(flow, key, task, options)
+        if builtin is not None:
+            return builtin
+        name, args = task.get("task", key), self._args(place, task)
+        fallback = [self._fallback(place, one) for one in as_list(task.get("fallback", ()))]
+        if fallback:
+            options["fallback"] = fallback
+        if "map" not in task:
+            return flow.task(name, args, key=key, **options)
+        mapped = self.mapping(f"{place}.map", task["map"])
+        self.check_keys(f"{place}.map", mapped, _MAP_KEYS)
+        over = self._map_items(place, mapped)
+        return flow.map(name, over, args, into=mapped.get("into"), key=key, **options)
+
+    def _map_items(self, place: str, mapped: Mapping[str, Any]) -> Any:
+        over = mapped.get("over")
+        if isinstance(over, list):
+            return list(map(_arguments if mapped.get("into") is None else from_yaml, over))
+        return self._input(f"{place}.map.over", over) if isinstance(over, str) else over
+
+    def _add_builtin(
+        self, flow: Flow, key: str, task: Mapping[str, Any], options: dict[str, Any]
+    ) -> Step | None:
+        """Add a step that needs no handler; None if the task is not one."""
+        place = f"tasks.{key}"
+        if "approval" in task:
+            return flow.approval(key, task["approval"], **options)
+        if "timer" in task:
+            return flow.timer(self.duration(f"{place}.timer", task["timer"]), key=key, **options)
+        if "signal" in task:
+            return flow.signal(task["signal"], key=key, **options)
+        if "synthesize" not in task:
+            return None
+        synthesis = self._synthesis(place, task)
+        steps = [self.steps[one] for one in as_list(synthesis.pop("of"))]
+        of = steps[0] if len(steps) == 1 else steps
+        return flow.synthesize(key, of, **synthesis, **options)
+
+    def _synthesis(self, place: str, task: Mapping[str, Any]) -> dict[str, Any]:
+        """The arguments of `Flow.synthesize`; `of` is empty if the task does not synthesize."""
+        value = task.get("synthesize", ())
+        args: dict[str, Any] = value if isinstance(value, dict) else {"of": value}
+        self.check_keys(f"{place}.synthesize", args, _SYNTHESIZE_KEYS)
+        return {"of": (), **as_text(args, except_keys={"at_least"})}
+
+    def _fallback(self, place: str, value: Any) -> Any:
+        if not isinstance(value, str):
+            task, args, options = self._named_task(f"{place}.fallback", value)
+            return task, args if "args" in value or "inputs" in value else None, options
+        return self.steps.get(value, value)
+
+    def _add_callback(self, add: Callable[..., Step], place: str, value: Any) -> None:
+        task, args, options = self._named_task(
+            place, {"task": value} if isinstance(value, str) else value
+        )
+        add(task, args, **options)
+
+    def _named_task(self, place: str, value: Any) -> tuple[str, dict[str, Any], dict[str, Any]]:
+        """Name, arguments and options of a fallback or callback."""
+        task = self.mapping(place, value)
+        options = self.options(place, task, _FALLBACK_KEYS)
+        if "task" not in task:
+            self.refuse(place, "it has no task: write {task: <name>}")
+        if "key" in task:
+            options["key"] = task["key"]
+        return task["task"], self._args(place, task), options
+
+    def _add_milestone(self, flow: Flow, place: str, value: Any) -> None:
+        milestone = self.mapping(place, value)
+        self.check_keys(place, milestone, _MILESTONE_KEYS)
+        needs = [self.steps[self._key(place, one)] for one in as_list(milestone.get("needs", ()))]
+        by = as_value(milestone.get("by"))
+        if isinstance(by, str):
+            try:
+                by = datetime.fromisoformat(by)
+            except ValueError:
+                self.refuse(f"{place}.by", "write a moment with a zone: 2026-01-31T18:00:00+01:00")
+        with self.errors_at(place):
+            flow.milestone(milestone.get("name", ""), needs=needs, by=by)
+
+    # -- values --------------------------------------------------------------------------------
+
+    def _args(self, place: str, task: Mapping[str, Any]) -> dict[str, Any]:
+        args = self.mapping(f"{place}.args", task.get("args") or {})
+        inputs = self.mapping(f"{place}.inputs", task.get("inputs") or {})
+        for name in inputs:
+            if name in args:
+                self.refuse(f"{place}.inputs.{name}", "it is in args as well")
+        return {
+            **_arguments(args),
+            **{name: self._input(f"{place}.inputs.{name}", one) for name, one in inputs.items()},
+        }
+
+    def _input(self, place: str, value: Any) -> Any:
+        if isinstance(value, list):
+            return [self._input(place, one) for one in value]
+        if value == _ERROR_INPUT:
+            return ERROR
+        found = [self._single_input(place, one) for one in str(value).split("|")]
+        if len(found) == 1:
+            return found[0]
+        inputs = [one.result if isinstance(one, Step) else one for one in found]
+        if not all(isinstance(one, StepResult) for one in inputs):
+            self.refuse(place, "a map cannot stand beside others: give it alone")
+        return FirstResult(tuple(one for one in inputs if isinstance(one, StepResult)))
+
+    def _single_input(self, place: str, text: str) -> Step | StepGroup | StepResult:
+        key, mark, path = self._split_input(place, text)
+        step = self.steps[key]
+        if isinstance(step, StepGroup):
+            if mark == "=" and not path:
+                return step.settled
+            if mark or path:
+                self.refuse(place, f"{key} is many tasks: take all of it, as {key}")
+            return step
+        return StepResult(step, mark, path) if mark or path else step
+
+    def _split_input(self, place: str, text: Any) -> tuple[str, str, tuple[str, ...]]:
+        """Key, mark and path of an input. The longest key wins, since keys may contain dots."""
+        if not isinstance(text, str):
+            self.refuse(place, "write the key of a task")
+        if text.count(".") > _INPUT_DOTS_MAX:  # the search for the key takes quadratic time
+            self.refuse(place, f"it has more than {_INPUT_DOTS_MAX} dots: write a shorter path")
+        text = text.strip()
+        mark = text[-1] if text.endswith(_MARKS) else ""
+        words = text.removesuffix(mark).split(".")
+        for length in range(len(words), 0, -1):
+            key = ".".join(words[:length])
+            inner_mark = key[-1] if key.endswith(_MARKS) else ""
+            key = key.removesuffix(inner_mark)
+            if key in self.tasks:
+                return key, mark or inner_mark, tuple(words[length:])
+        return self._refuse_key(place, words[0])
+
+    def _input_keys(self, place: str, inputs: Any) -> list[str]:
+        return [
+            self._split_input(f"{place}.inputs.{name}", one)[0]
+            for name, value in self.mapping(f"{place}.inputs", inputs or {}).items()
+            for text in as_list(value)
+            for one in str(text).split("|")
+            if one != _ERROR_INPUT
+        ]
+
+    def _key(self, place: str, key: Any) -> str:
+        """Return `key` if a task has it."""
+        if not isinstance(key, str) or key not in self.tasks:
+            self._refuse_key(place, key)
+        return key
+
+    def _refuse_key(self, place: str, key: Any) -> NoReturn:
+        hint = did_you_mean(key, list(self.tasks))
+        self.refuse(place, f"there is no task {key!r}{hint}")
+
+    def _link_key(self, place: str, value: Any) -> str:
+        key = value.get("task") if isinstance(value, dict) else value
+        return self._key(f"{place}.after", key)
+
+    def _link(self, place: str, value: Any) -> Any:
+        """A parent in `after`, perhaps with conditions of its own."""
+        key = self._link_key(place, value)
+        step = self.steps[key]
+        if not isinstance(value, dict):
+            return step
+        place = f"{place}.after"
+        self.check_keys(place, value, _LINK_KEYS)
+        if not isinstance(step, Step):
+            self.refuse(place, f"{key} is many tasks: write on and if_failed beside after")
+        self.check_choice(f"{place}.on", value.get("on"), OUTCOMES)
+        self.check_choice(f"{place}.if_failed", value.get("if_failed"), POLICIES)
+        return step.link(
+            on=value.get("on"), if_failed=value.get("if_failed"), when=value.get("when")
+        )

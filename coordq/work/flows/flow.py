@@ -1,0 +1,400 @@
+"""Flow: a graph of tasks that is built in Python and submitted as a whole.
+
+    flow = Flow("audit")
+    files = flow.task("list_files", {"repository": url})
+    checked = flow.map("check", over=files["changed"], into="file")
+    report = checked.reduce("summarize", into="findings")
+    deep = flow.task("deep_audit", {"report": report}, when="quality_score < 0.8",
+                     fallback=[("quick_audit", {"report": report})])
+    flow.on_failure("page_somebody", {"flow": "audit"})
+    handle = client.flows.run(flow)
+
+A step as an argument stands for its result, and adds an edge. Nothing is sent before the flow is
+run. Mistakes raise InvalidFlow at once, which names the step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.names import check_name
+from coordq.work.flows.compiler import FlowCompiler
+from coordq.work.flows.condition_parser import Condition, all_of, parse
+from coordq.work.flows.edges import (
+    EdgeBuilder,
+    EdgeOptions,
+    check_key,
+    check_owner,
+    links,
+    set_condition,
+)
+from coordq.work.flows.flow_base import EDGE_OPTIONS, FlowBase, as_list, pop_edge_options
+from coordq.work.flows.include import copy_steps
+from coordq.work.flows.metadata import FlowMetadata, new_metadata
+from coordq.work.flows.model import FlowPlan, refuse
+from coordq.work.flows.step import ERROR, EdgeSpec, FirstResult, Link, Step, StepGroup, StepResult
+from coordq.work.flows.synthesis_step import synthesis_args
+from coordq.work.flows.task_validation import CheckedTask
+from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
+from coordq.work.tasks.options import Seconds, to_seconds
+
+TTL_S: Final = 3600
+Task = Any
+"""The name of a task, or a function made with @agent.task."""
+
+
+class Flow(FlowMetadata, FlowBase):
+    """A graph of tasks that is being built.
+
+    name: a name as in `coordq.base.names`. Several flows may have the same name.
+    ttl: how long the flow and its tasks are kept after its end; seconds or a timedelta.
+    description, labels: texts for people.
+    options: defaults for all tasks, as in coordq.TaskOptions.
+
+    Raises InvalidInput (invalid-name), InvalidFlow, InvalidOption.
+    """
+
+    ERROR = ERROR
+    """In the arguments of a fallback: the error of the task that failed."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        ttl: Seconds = TTL_S,
+        description: str = "",
+        labels: Mapping[str, str] | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(check_name("flow", name), options)
+        self.ttl_s = math.ceil(to_seconds("ttl", ttl))
+        self.about = new_metadata(name, description, labels)
+
+    # -- tasks ---------------------------------------------------------------------------------
+
+    def task(
+        self,
+        task: Task,
+        /,
+        args: Mapping[str, Any] | None = None,
+        *,
+        key: str | None = None,
+        fallback: Any = (),
+        **options: Any,
+    ) -> Step:
+        """Add a task. Steps among its arguments become inputs and parents.
+
+        key: its name in the flow; by default the name of the task, with a number if that is used.
+        after: parents: steps, groups and `step.link(...)`s.
+        on: the outcome of its parents after which it runs: success (default), failure or always.
+        if_failed: what happens when a parent fails: fail (the task is cancelled), skip, or
+            continue (it runs and gets null for the result).
+        when, unless: a condition on the result of `of`, by default the first parent. If it does
+            not hold, the task is skipped.
+        need: how many parents must succeed. Failures of the others are ignored.
+        first: like `need`, but the task starts without waiting for the other parents.
+        cancel_losers: with `first`, cancel the other parents when the task starts.
+        fallback: runs in its place when it fails for good: a task, a (task, args) pair, a step, or
+            a list of these, tried in order. A fallback without arguments gets those of the task.
+        delay: seconds between the end of the parents and the start.
+        options: as in coordq.TaskOptions.
+
+        Raises InvalidFlow, InvalidArguments, InvalidOption, InvalidInput (invalid-name).
+        """
+        edge_options = pop_edge_options(options)
+        checked = self._tasks.check(self._label(key, task), task, args, options)
+        step = self._add_step(checked, key, edge_options)
+        self._add_fallbacks(step, fallback, args)
+        return step
+
+    def map(
+        self,
+        task: Task,
+        /,
+        over: Iterable[Any] | Step | StepResult,
+        args: Mapping[str, Any] | None = None,
+        *,
+        into: str | None = None,
+        key: str | None = None,
+        **options: Any,
+    ) -> StepGroup:
+        """Add a task for each item of a list, or of a list that a parent will return.
+
+        into: the parameter that gets the item; without it an item is a mapping of arguments.
+        args: arguments that all tasks share. Their keys are "audit.0", "audit.1", ...
+        options: as for `task`, for each of them. For a list that a parent returns, options such as
+            `after` say when the tasks are created.
+        """
+        label = self._label(key, task)
+        if isinstance(over, Step | StepResult):
+            return self._dynamic_map(task, over, args, into=into, key=key, options=options)
+        if isinstance(over, FirstResult | str | bytes | Mapping) or not isinstance(over, Iterable):
+            refuse(self.name, label, f"over={over!r:.60} is neither a list nor a step")
+        prefix = self._map_key(key, task)
+        steps = []
+        for index, item in enumerate(over):
+            item_args = self._map_item_args(prefix, item, args, into)
+            steps.append(self.task(task, item_args, key=f"{prefix}.{index}", **options))
+        return StepGroup(self, steps)
+
+    def _map_item_args(self, key: str, item: Any, shared: Any, into: str | None) -> dict[str, Any]:
+        """The arguments of one task of a map."""
+        if into is not None:
+            return {**(shared or {}), into: item}
+        if not isinstance(item, Mapping):
+            refuse(self.name, key, f"{item!r:.60} is not a mapping of arguments: give into=")
+        return {**(shared or {}), **item}
+
+    def _dynamic_map(
+        self, task: Any, over: Any, args: Any, *, into: str | None, key: str | None, options: Any
+    ) -> StepGroup:
+        """Add a step that creates the tasks when the parent has ended, see `dynamic_map.py`."""
+        label = self._label(key, task)
+        if options.pop("fallback", ()):
+            refuse(self.name, label, "a map over a result has no fallback: give its tasks retries")
+        edge_options = pop_edge_options(options)
+        each = self._tasks.check(label, task, args, options, deferred=into or "*")
+        shared = {"queue": each.template.spec.queue, "priority": each.template.spec.priority}
+        template, _ = self._tasks.template(label, EXPAND, shared)
+        inputs = {"over": over.result if isinstance(over, Step) else over}
+        step = self._add_step(
+            CheckedTask(EXPAND, template, 0, b"{}", inputs),
+            self._map_key(key, task, dynamic=True),
+            edge_options,
+            map_inputs=each.inputs,
+        )
+        spec = self._specs[step]
+        spec.map_inputs = each.inputs
+        spec.map_args = {
+            "key": step.key,
+            "spec": each.template.spec_line,
+            "delay_ms": each.delay_ms,
+            "args": read_json(each.args),
+            "into": into,
+        }
+        return StepGroup(self, (), over=step)
+
+    def join(
+        self,
+        task: Task,
+        /,
+        of: Any,
+        args: Mapping[str, Any] | None = None,
+        *,
+        into: str | None = None,
+        **options: Any,
+    ) -> Step:
+        """Add a task after several steps; with `into` it gets the list of their results, in order.
+
+        of: a group or a list of steps. Options as for `task`, such as need and first.
+        """
+        if into is None:
+            after = [*as_list(of), *as_list(options.pop("after", ()))]
+            return self.task(task, args, after=after, **options)
+        return self.task(task, {**(args or {}), into: of}, **options)
+
+    def synthesize(
+        self,
+        key: str,
+        /,
+        of: Any,
+        *,
+        same: str = "json",
+        at_least: int | None = None,
+        **options: Any,
+    ) -> Step:
+        """Add a step that compares the answers of others; it returns `coordq.synthesize` as JSON.
+
+        of: a group or a list of steps; each is an agent, named by its key.
+            One that returns {"value": ..., "role": ..., "owner": ..., "model": ...} has these in
+            `voters`, and `warnings` says which are the same for all.
+        same: when answers are equal: json, or casefold for texts. Options as for `task`.
+        at_least: the step fails if fewer agents answer; 1 by default.
+        """
+        args, inputs = synthesis_args(self.name, check_key(self.name, key), of, same, at_least)
+        edge_options = pop_edge_options(options)
+        checked = self._tasks.builtin(key, SYNTHESIZE, args, inputs, options)
+        return self._add_step(checked, key, edge_options)
+
+    def chain(self, *parts: Any, into: str | None = None, **options: Any) -> StepGroup:
+        """Run steps one after the other. Tasks among the parts are added as steps.
+
+        parts: steps, tasks, (task, args) or (task, args, options).
+        into: the parameter with which each added task gets the result of the part before it.
+        options: for all tasks that are added; `after` is for the first part.
+        """
+        after = options.pop("after", ())
+        steps: list[Step] = []
+        for part in parts:
+            previous = steps[-1] if steps else None
+            if isinstance(part, Step):
+                for link in links(self, part.key, previous or after):
+                    self.edge(link.step, part)
+                steps.append(part)
+                continue
+            task, args, own_options = self._split_task(part)
+            inputs = {into: previous} if into is not None and previous is not None else {}
+            own_options = {"after": previous or after, **options, **own_options}
+            steps.append(self.task(task, {**inputs, **(args or {})}, **own_options))
+        return StepGroup(self, steps)
+
+    def group(self, *parts: Any, **options: Any) -> StepGroup:
+        """Group steps that run side by side. Tasks are added as steps, as in `chain`."""
+        steps: list[Step] = []
+        for part in parts:
+            if isinstance(part, StepGroup):
+                steps += part
+            elif isinstance(part, Step):
+                steps.append(part)
+            else:
+                task, args, own_options = self._split_task(part)
+                steps.append(self.task(task, args, **{**options, **own_options}))
+        for step in steps:
+            check_owner(self, self.name, step)
+        return StepGroup(self, steps)
+
+    # -- edges ---------------------------------------------------------------------------------
+
+    def edge(
+        self,
+        parent: Step,
+        child: Step,
+        /,
+        *,
+        on: str = "success",
+        if_failed: str = "fail",
+        when: Condition | str | None = None,
+    ) -> None:
+        """Add a parent to a step. Raises InvalidFlow."""
+        check_owner(self, self.name, child)
+        link = Link(parent, on, if_failed if on == "success" else None, when)
+        new = EdgeBuilder(self, child.key, EdgeOptions(after=link)).build({})
+        edges = self._specs[child].edges
+        if edges.get(parent, EdgeSpec()) != EdgeSpec():
+            refuse(self.name, child.key, f"it has an edge from {parent.key!r} already")
+        edges.update(new)
+
+    def branch(
+        self, step: Step, /, *cases: tuple[Condition | str, Any], otherwise: Any = None
+    ) -> StepGroup:
+        """Run the first case whose condition holds for the result of `step`, and skip the others.
+
+        cases: pairs of a condition and what to run: a step, a group, or a task as in `chain`.
+        otherwise: runs if no condition holds.
+        """
+        negated: list[Condition] = []
+        steps: list[Step] = []
+        for given, target in cases:
+            condition = parse(given) if not isinstance(given, Condition) else given
+            steps += self._add_case(step, target, all_of([*negated, condition]))
+            negated.append(condition.negated())
+        if not negated:
+            refuse(self.name, step.key, "a branch needs a case: (condition, what to run)")
+        if otherwise is not None:
+            steps += self._add_case(step, otherwise, all_of(negated))
+        return StepGroup(self, steps)
+
+    def _add_case(self, parent: Step, target: Any, condition: Condition) -> list[Step]:
+        check_owner(self, self.name, parent)
+        if isinstance(target, StepGroup) and target.over is not None:
+            refuse(
+                self.name, target.over.key, "a map over a result cannot be a case: give it when="
+            )
+        steps = list(self.group(target))
+        for step in steps:
+            edge = self._specs[step].edges.setdefault(parent, EdgeSpec())
+            set_condition(self, step.key, parent, edge, condition)
+        return steps
+
+    # -- waits ---------------------------------------------------------------------------------
+
+    def approval(self, key: str, /, message: str = "", **options: Any) -> Step:
+        """Add a step that waits until somebody approves it with `coordq approve`.
+
+        Its result is the value that comes with the approval. It fails if it is rejected, or not
+        answered within `timeout`. The other options say when it starts, as for `task`.
+        """
+        if not isinstance(message, str):
+            refuse(self.name, key, f"message={message!r:.60} is not text")
+        return self._add_wait(key, APPROVAL, "approval", {"message": message}, options)
+
+    def signal(self, name: str, /, *, key: str | None = None, **options: Any) -> Step:
+        """Add a step that waits for a signal; its result is the value of the signal.
+
+        It fails if no signal comes within `timeout`. The other options are as for `approval`.
+        """
+        check_name("signal", name)
+        return self._add_wait(key or name, SIGNAL, "signal", {"signal": name}, options, signal=name)
+
+    def timer(self, delay: Seconds, /, *, key: str = "timer", **options: Any) -> Step:
+        """Add a step that succeeds `delay` seconds after its parents, with null as its result."""
+        to_seconds("delay", delay, zero=False)
+        return self._add_wait(
+            self._unused_key(key), TIMER, "timer", {}, {**options, "delay": delay}
+        )
+
+    # -- other flows, and the end --------------------------------------------------------------
+
+    def include(self, other: Flow, /, *, key: str | None = None, after: Any = ()) -> StepGroup:
+        """Add copies of all steps of another flow, with "<its name>." before their keys.
+
+        key: replaces the name, so that one flow can be included several times.
+        after: parents of the steps that have none.
+
+        Returns the copies, which the group also finds by their old keys.
+        """
+        prefix = key or self._unused_key(
+            other.name, lambda name: any(f"{name}.{one}" in self._keys for one in other.keys)
+        )
+        copies = copy_steps(self, prefix, other.specs, tuple(links(self, prefix, after)))
+        for spec in copies:
+            self._register(spec)
+        return StepGroup(self, [spec.step for spec in copies])
+
+    def on_success(
+        self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
+    ) -> Step:
+        """Add a callback, a task that runs when the flow succeeds, after all its other tasks.
+
+        Steps among its arguments that were skipped, or whose failure was handled, give null. The
+        flow succeeds even if the callback fails.
+        """
+        return self._callback("success", task, args, options)
+
+    def on_failure(
+        self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
+    ) -> Step:
+        """Add a callback, a task that runs each time the flow fails, after all its other tasks.
+
+        The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
+        The handler finds the reason in the `cause` of `ctx.client.flows.get(ctx.flow_id)`.
+        """
+        return self._callback("failure", task, args, options)
+
+    def plan(self, shard: int = 0) -> FlowPlan:
+        """Compile the flow for submission. Each plan has new ids, and so is a new flow.
+
+        Raises InvalidFlow, with the path if there is a cycle, and PayloadTooLarge.
+        """
+        about = {name: value for name, value in self.about.items() if value}
+        return FlowCompiler(self.name, self._specs).compile_flow(about, self.ttl_s, shard)
+
+    def _callback(self, outcome: str, task: Task, args: Any, options: dict[str, Any]) -> Step:
+        label = self._label(options.get("key"), task)
+        for name in (*EDGE_OPTIONS, "fallback"):
+            if name in options:
+                refuse(self.name, label, f"on_{outcome} has no {name}=: it comes after everything")
+        step = self.task(task, args, **options)
+        spec = self._specs[step]
+        spec.callback_on = outcome
+        for parent, edge in spec.edges.items():
+            if edge.on != outcome:
+                what = "results" if outcome == "success" else "errors, such as step.error"
+                refuse(
+                    self.name, step.key, f"from {parent.key!r} on_{outcome} may take only {what}"
+                )
+            edge.policy = "skip" if outcome == "success" else "ignore"
+        return step

@@ -1,0 +1,106 @@
+"""The plan of a flow, as it is submitted: steps in order, with their edges.
+
+`Flow.plan` creates plans, also for flow files; `calls.py` submits them. A plan is complete and
+valid: it is not checked again.
+
+Raises InvalidFlow, with the name of the flow and the key of the step.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final, NoReturn
+
+from coordq.base.ids import shard_of
+from coordq.errors import InvalidFlow
+from coordq.work.flows.condition_parser import Condition
+from coordq.work.tasks.options import TaskTemplate
+
+STEPS_MAX: Final = 100_000
+"""Steps of one flow."""
+EDGES_INTO_MAX: Final = 10_000
+"""Parents of one step."""
+CALLBACKS_MAX: Final = 100
+"""Callbacks of one flow; one script starts them all."""
+OUTCOMES: Final = ("success", "failure", "always")
+"""The outcomes of a parent with which an edge is met."""
+POLICIES: Final = ("fail", "skip", "continue", "ignore")
+"""What happens to the child of a parent that failed, see `Edge.policy`."""
+KINDS: Final = ("task", "approval", "signal", "timer")
+"""What a step waits for after its parents: a worker, an approval, a signal or a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Edge:
+    """An edge from a parent to its child."""
+
+    parent: str
+    """The id of the parent."""
+    on: str = "success"
+    """success, failure or always. With any other outcome of the parent the edge is ignored."""
+    policy: str = "fail"
+    """For a success edge whose parent failed or was cancelled: fail (the child is cancelled with
+    the reason parent-failed), skip (it is skipped), continue (it runs, without a result), ignore
+    (the child runs if `want` other parents succeed).
+    For other edges: ignore means that the child does not handle the failure of the parent."""
+    condition: Condition | None = None
+    """A condition on the result of the parent; if it does not hold, the edge is ignored."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedStep:
+    """A step of a plan."""
+
+    id: str
+    key: str
+    """Name in the flow."""
+    template: TaskTemplate
+    """Name and options of the task. Its delay is not used; see `delay_ms`."""
+    args: bytes
+    """A JSON object; `$from` in it has the inputs, see `work/tasks/result_refs.py`."""
+    delay_ms: int = 0
+    """Delay after the end of the parents."""
+    kind: str = "task"
+    parents: tuple[Edge, ...] = ()
+    need: int = 0
+    """How many edges must be met; 0 means at least one, and that no parent may fail."""
+    early: bool = False
+    """Whether it starts when `want` edges are met, without waiting for the other parents."""
+    cancel_losers: bool = False
+    """Whether an early start cancels the other parents."""
+    fallback: str | None = None
+    """The id of the step that runs in its place when it fails for good."""
+    is_fallback: bool = False
+    """Whether it is the fallback of another step. Then it has no parents."""
+    signal: str = ""
+    """The signal that it waits for."""
+    occurrence: int = 1
+    """Its number among steps that wait for this signal one after the other."""
+    callback_on: str = ""
+    """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
+
+
+@dataclass(frozen=True, slots=True)
+class FlowPlan:
+    """A flow that is ready to be submitted. Submitting it twice has the same effect as once."""
+
+    id: str
+    name: str
+    steps: tuple[PlannedStep, ...]
+    """Each after its parents, and each fallback after the step that it belongs to."""
+    about: dict[str, Any] = field(default_factory=dict)
+    """description (text), labels (texts by name), milestones (a list of {name, needs: keys, by:
+    ms}), returns (the key of a step), callbacks (keys of steps)."""
+    ttl_s: int = 3600
+    """How long the flow and its tasks are kept after its end."""
+
+    @property
+    def shard(self) -> int:
+        """The shard of the flow and all its tasks."""
+        return shard_of(self.id)
+
+
+def refuse(flow: str, key: str, why: str, **facts: Any) -> NoReturn:
+    """Raise InvalidFlow about a step, or about the whole flow if `key` is empty."""
+    where = f"flow {flow!r}, {key!r}" if key else f"flow {flow!r}"
+    raise InvalidFlow(f"{where}: {why}.", flow=flow, step=key, **facts)

@@ -1,0 +1,263 @@
+"""The graph of a plan or of a submitted flow, as pictures show it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.ids import child_id
+from coordq.work.flows.compiler import layers, ordered
+from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE, VERDICT
+
+if TYPE_CHECKING:
+    from coordq.work.flows.model import FlowPlan
+    from coordq.work.flows.status.view import FlowView
+
+FOLD_MIN: Final = 6
+"""At least this many similar tasks become one node."""
+SKIPPED: Final = "skipped"
+
+SIGNS: Final[Mapping[str, str]] = {
+    "": "",
+    "waiting": "·",
+    "scheduled": "◷",
+    "ready": "○",
+    "running": "▶",
+    "suspended": "‖",
+    "succeeded": "✓",
+    "failed": "✗",
+    "cancelled": "⊘",
+    "skipped": "↷",
+    "gone": "?",
+}
+"""Each state in one character."""
+_BUILTIN: Final = {EXPAND: "map", SYNTHESIZE: "synthesis", VERDICT: "verdict"}
+"""What built-in tasks are called in pictures."""
+_STATE_ORDER: Final = (
+    "failed",
+    "running",
+    "suspended",
+    "ready",
+    "scheduled",
+    "waiting",
+    "cancelled",
+)
+"""A node of several tasks has the first of these states that one of them is in."""
+
+
+@dataclass(frozen=True, slots=True)
+class RenderNode:
+    """A task, or several similar ones."""
+
+    id: str
+    key: str
+    name: str
+    kind: str = "task"
+    state: str = ""
+    """A state as in `StepView`; "" in a plan."""
+    states: Mapping[str, int] = field(default_factory=dict)
+    """For several tasks: how many are in each state."""
+
+    @property
+    def count(self) -> int:
+        """How many tasks the node stands for."""
+        return sum(self.states.values()) or 1
+
+    @property
+    def title(self) -> str:
+        """The text of the node: the key, and the name of the task if it is different."""
+        word = self.name
+        if self.name.startswith(RESERVED):
+            word = _BUILTIN.get(self.name, self.kind)
+        named = "" if word == self.key else f" ({word})"
+        several = f" ×{self.count}" if self.states else ""  # noqa: RUF001 - times, not the letter x
+        return f"{self.key}{named}{several}"
+
+    @property
+    def notes(self) -> str:
+        """For several tasks in different states: how many are in each, as signs."""
+        counts = {state: amount for state, amount in self.states.items() if state}
+        if len(counts) < 2:  # noqa: PLR2004 - all in one state
+            return ""
+        return " ".join(f"{amount}{SIGNS.get(state, '?')}" for state, amount in counts.items())
+
+
+@dataclass(frozen=True, slots=True)
+class RenderEdge:
+    """An edge from a parent, or from a task to its fallback."""
+
+    parent: str
+    child: str
+    on: str = "success"
+    """success, failure, always, or fallback."""
+    policy: str = "fail"
+    condition: str | None = None
+    callback_on: str = ""
+    """Into a callback, which depends on the flow's end only: success or failure."""
+
+    @property
+    def label(self) -> str:
+        """The text of the edge; "" for a plain one."""
+        if self.callback_on:
+            return f"on_{self.callback_on}"
+        words = [] if self.on == "success" else [self.on]
+        if self.condition is not None:
+            words.append(self.condition)
+        if self.on == "success" and self.policy != "fail":
+            words.append(f"or {self.policy}")
+        return ", ".join(words)
+
+
+@dataclass(frozen=True, slots=True)
+class Graph:
+    """Nodes and edges."""
+
+    name: str
+    nodes: tuple[RenderNode, ...]
+    edges: tuple[RenderEdge, ...]
+
+    def parents(self) -> dict[str, list[RenderEdge]]:
+        """The edges into each node, by id."""
+        found: dict[str, list[RenderEdge]] = {node.id: [] for node in self.nodes}
+        for edge in self.edges:
+            found[edge.child].append(edge)
+        return found
+
+    def parent_ids(self) -> dict[str, list[str]]:
+        """The ids of the parents of each node."""
+        return {one: [edge.parent for edge in edges] for one, edges in self.parents().items()}
+
+    def order(self) -> tuple[str, ...]:
+        """The ids, each after its parents. Raises InvalidFlow for a graph with a cycle."""
+        keys = {node.id: node.key for node in self.nodes}
+        return ordered(self.name, self.parent_ids(), keys.__getitem__)
+
+    def depths(self) -> dict[str, int]:
+        """The layer of each node: 0 without parents, else one below the lowest parent."""
+        return layers(self.parent_ids(), self.order())
+
+    def folded(self, min_size: int = FOLD_MIN) -> Graph:
+        """The graph with one node for similar tasks, such as those of a map.
+
+        Tasks are similar if they have the same name, similar parents and children, and equal edges.
+        """
+        alike = self._groups()
+        folded_ids: dict[str, str] = {}
+        nodes: list[RenderNode] = []
+        for group in alike:
+            if len(group) < min_size:
+                nodes += group
+                continue
+            node = _folded_node(group)
+            folded_ids.update({one.id: node.id for one in group})
+            nodes.append(node)
+        place = {node.id: at for at, node in enumerate(self.nodes)}
+        nodes.sort(key=lambda node: place[node.id])
+        moved = (
+            replace(
+                edge,
+                parent=folded_ids.get(edge.parent, edge.parent),
+                child=folded_ids.get(edge.child, edge.child),
+            )
+            for edge in self.edges
+        )
+        return Graph(self.name, tuple(nodes), tuple(dict.fromkeys(moved)))
+
+    def _groups(self) -> Iterable[list[RenderNode]]:
+        """Nodes in groups, each with equal paths above and below."""
+        order = self.order()
+        above = self._shape_numbers(order, up=True)
+        below = self._shape_numbers(order[::-1], up=False)
+        groups: dict[tuple[int, int], list[RenderNode]] = {}
+        for node in self.nodes:
+            groups.setdefault((above[node.id], below[node.id]), []).append(node)
+        return groups.values()
+
+    def _shape_numbers(self, order: tuple[str, ...], *, up: bool) -> dict[str, int]:
+        """A number for each node; equal numbers mean equal paths above, or below.
+
+        Nodes with equal paths above them are in one layer. So two that are folded never come after
+        each other, and the folded graph has no cycle.
+        """
+        nodes = {node.id: node for node in self.nodes}
+        around: dict[str, list[RenderEdge]] = {one: [] for one in order}
+        for edge in self.edges:
+            around[edge.child if up else edge.parent].append(edge)
+        numbers: dict[object, int] = {}
+        found: dict[str, int] = {}
+        for one in order:
+            seen = frozenset(
+                (found[edge.parent if up else edge.child], edge.on, edge.policy, edge.condition)
+                for edge in around[one]
+            )
+            shape = nodes[one].name, nodes[one].kind, seen
+            found[one] = numbers.setdefault(shape, len(numbers))
+        return found
+
+
+def _folded_node(group: list[RenderNode]) -> RenderNode:
+    """One node for a group, in the place of the first."""
+    states = Counter(node.state for node in group)
+    state = next((state for state in _STATE_ORDER if state in states), group[0].state)
+    first = group[0]
+    stem, dot, number = first.key.rpartition(".")
+    key = stem if dot and number.isdecimal() else first.name
+    return replace(first, key=key, state=state, states=dict(states))
+
+
+def graph_of_plan(plan: FlowPlan) -> Graph:
+    """The graph of a flow that has not been submitted."""
+    nodes = tuple(
+        RenderNode(one.id, one.key, one.template.spec.name, one.kind) for one in plan.steps
+    )
+    edges = [
+        RenderEdge(
+            edge.parent,
+            node.id,
+            edge.on,
+            edge.policy,
+            str(edge.condition or "") or None,
+            node.callback_on,
+        )
+        for node in plan.steps
+        for edge in node.parents
+    ]
+    edges += [RenderEdge(one.id, one.fallback, "fallback") for one in plan.steps if one.fallback]
+    return Graph(plan.name, nodes, tuple(edges))
+
+
+def graph_of_view(view: FlowView) -> Graph:
+    """The graph of a submitted flow, which must have been read with its steps and edges."""
+    nodes = tuple(RenderNode(one.id, one.key, one.name, one.kind, one.state) for one in view.steps)
+    known = {one.id: one for one in view.steps}
+    edges = [
+        RenderEdge(
+            edge.parent,
+            edge.child,
+            edge.on,
+            edge.policy,
+            edge.condition,
+            known[edge.child].callback_on,
+        )
+        for edge in view.edges
+        if edge.parent in known and edge.child in known
+    ]
+    edges += [
+        RenderEdge(one.id, one.fallback, "fallback") for one in view.steps if one.fallback in known
+    ]
+    return Graph(view.name, nodes, tuple(_connect_maps(nodes, edges)))
+
+
+def _connect_maps(nodes: Iterable[RenderNode], edges: list[RenderEdge]) -> Iterable[RenderEdge]:
+    """Connect each map over a result with its tasks, and remove edges that bypass them."""
+    maps = {node.key: node.id for node in nodes if node.name == EXPAND}
+    creators: dict[str, str] = {}
+    for node in nodes if maps else ():
+        stem, _, number = node.key.rpartition(".")
+        if stem in maps and number.isdecimal() and node.id == child_id(maps[stem], number):
+            creators[node.id] = maps[stem]
+    shortcuts = {(creators[edge.parent], edge.child) for edge in edges if edge.parent in creators}
+    yield from (RenderEdge(creator, one) for one, creator in creators.items())
+    yield from (edge for edge in edges if (edge.parent, edge.child) not in shortcuts)

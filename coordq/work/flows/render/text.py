@@ -1,0 +1,84 @@
+"""A flow as a tree of text rows, for terminals."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.work.flows.render.graph import SIGNS, Graph, RenderEdge, RenderNode
+
+INDENT_MAX: Final = 60
+"""Characters of indentation; deeper rows, as in a long chain, are not indented further."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One row. Branches and text are separate fields, so that they can have different colours."""
+
+    branches: str
+    """The lines of the tree before it: `│  ├─ `."""
+    sign: str
+    """Its state in one character."""
+    text: str
+    note: str
+    """The label of its edge, and its other parents."""
+    state: str
+
+    def __str__(self) -> str:
+        sign = f"{self.sign} " if self.sign else ""
+        note = f"  {self.note}" if self.note else ""
+        return f"{self.branches}{sign}{self.text}{note}"
+
+
+def rows(graph: Graph, *, fold: bool = True) -> list[Row]:
+    """The rows of a flow. fold: whether similar tasks share one row.
+
+    A task with several parents is shown below the lowest one; its note names the others.
+    """
+    graph = graph.folded() if fold else graph
+    depths, parents = graph.depths(), graph.parents()
+    place = {node.id: at for at, node in enumerate(graph.nodes)}
+    nodes = {node.id: node for node in graph.nodes}
+    children: dict[str, list[str]] = {}
+    for child, edges in parents.items():
+        parent_edge = max(
+            edges, key=lambda edge: (depths[edge.parent], -place[edge.parent]), default=None
+        )
+        children.setdefault("" if parent_edge is None else parent_edge.parent, []).append(child)
+    result: list[Row] = []
+    stack = [(one, "", "", "") for one in reversed(children.get("", ()))]
+    while stack:
+        node, parent, indent, branch = stack.pop()
+        result.append(_row(nodes, nodes[node], parents[node], parent, branch))
+        siblings = children.get(node, [])
+        for child in reversed(siblings):
+            last = child == siblings[-1]
+            deeper = indent if len(indent) >= INDENT_MAX else indent + ("   " if last else "│  ")
+            stack.append((child, node, deeper, indent + ("└─ " if last else "├─ ")))
+    return result
+
+
+def _row(
+    nodes: dict[str, RenderNode],
+    node: RenderNode,
+    edges: list[RenderEdge],
+    parent: str,
+    branches: str,
+) -> Row:
+    labels = [edge.label for edge in edges if edge.parent == parent and edge.label]
+    others = [_named(nodes[edge.parent], edge) for edge in edges if edge.parent != parent]
+    notes = [f"[{', '.join(labels)}]"] if labels else []
+    if node.notes:
+        notes.append(node.notes)
+    if others:
+        notes.append(f"also after {', '.join(others)}")
+    return Row(branches, SIGNS.get(node.state, "?"), node.title, "  ".join(notes), node.state)
+
+
+def _named(node: RenderNode, edge: RenderEdge) -> str:
+    return f"{node.key} [{edge.label}]" if edge.label else node.key
+
+
+def text(graph: Graph, *, fold: bool = True) -> str:
+    """The rows as plain text."""
+    return "\n".join(str(row) for row in rows(graph, fold=fold))

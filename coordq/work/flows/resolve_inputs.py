@@ -1,0 +1,113 @@
+"""Finds the results that are the inputs of a task, before it runs.
+
+`resolve` is a generator that asks for the records of tasks and is sent them, so that a worker can
+fetch the records for all tasks that it has claimed in one request:
+
+    plan = resolve(claim.args)
+    ids = next(plan)                       # the tasks whose records are needed
+    ids = plan.send({id: record})          # and so on; StopIteration has the new arguments
+
+Most tasks need one request. Each fallback of a task that failed needs another one, and so do the
+tasks of a map over a result.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Generator, Iterable, Mapping
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+from coordq.errors import InvalidArguments, TaskNotFound
+from coordq.work.tasks.model import BY_LETTER, TaskState
+from coordq.work.tasks.result_refs import FROM, ParentOutcome, fill, ids_in, listed_ids
+
+INPUTS_MARKER: Final = b'"$from"'
+"""Arguments with inputs contain this. A few others do, too, in a nested value."""
+FALLBACKS_MAX: Final = 100
+"""Fallbacks that are followed from one task."""
+_FALLBACK: Final = re.compile(rb" k=([0-9a-v]{22})(?: |\Z)")
+
+Records = Mapping[str, bytes | None]
+Plan = Generator[Collection[str], Records, bytes]
+
+
+def resolve(args: bytes) -> Plan:
+    """Arguments with the values of all inputs.
+
+    Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
+    InvalidArguments (input-not-found), and InvalidArguments as `result_refs.open_all`.
+    """
+    given = read_json(args)
+    if not isinstance(given, dict) or FROM not in given:
+        return args
+    try:
+        found = yield from resolve_outcomes(ids_in(given))
+        item_ids = [one for one in listed_ids(given, found) if one not in found]
+        if item_ids:
+            found |= yield from resolve_outcomes(item_ids)
+    except TaskNotFound as error:
+        raise InvalidArguments(
+            f"An input is gone: {error}", code="input-not-found", **error.facts
+        ) from error
+    return _dump(fill(given, found))
+
+
+def resolve_outcomes(
+    ids: Iterable[str], *, replaced_by: dict[str, str] | None = None
+) -> Generator[Collection[str], Records, dict[str, ParentOutcome]]:
+    """How tasks, or their fallbacks, ended. The error is always that of the task itself.
+
+    replaced_by: gets the id of the last fallback of each task that has one. Raises TaskNotFound.
+    """
+    found: dict[str, ParentOutcome] = {}
+    pending = {one: one for one in ids}
+    for _ in range(FALLBACKS_MAX):
+        if not pending:
+            break
+        records = yield set(pending.values())
+        fallbacks: dict[str, str] = {}
+        for one, current_id in pending.items():
+            record = records.get(current_id)
+            if record is None:
+                raise TaskNotFound(
+                    f"There is no task {current_id}: it was deleted, or its retention ran out.",
+                    id=current_id,
+                )
+            outcome, fallback = read_outcome(record)
+            first = found.get(one)
+            found[one] = _with_first_error(first, outcome) if first else outcome
+            if fallback:
+                fallbacks[one] = fallback
+        pending = fallbacks
+        if replaced_by is not None:
+            replaced_by |= fallbacks
+    return found
+
+
+def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
+    """How a task ended, and the id of the fallback that runs in its place, or "".
+
+    Raises InvalidArguments for a record that coordq did not write.
+    """
+    try:
+        life, spec, _, *rest = record.split(b"\n", 3)
+        state = BY_LETTER[life[:1].decode()]
+        body: Any = read_json(rest[0]) if rest and state.ended else None
+    except (ValueError, KeyError, IndexError) as error:
+        raise InvalidArguments(f"The record {record[:60]!r} was not written by coordq.") from error
+    if state is TaskState.SUCCEEDED:
+        return ParentOutcome(state.value, body), ""
+    if state is not TaskState.FAILED:
+        return ParentOutcome(state.value, error=body), ""
+    fallback = _FALLBACK.search(spec)
+    return ParentOutcome(state.value, error=body), fallback[1].decode() if fallback else ""
+
+
+def _with_first_error(first: ParentOutcome, fallback: ParentOutcome) -> ParentOutcome:
+    return ParentOutcome(fallback.state, fallback.result, first.error)
+
+
+def _dump(args: dict[str, Any]) -> bytes:
+    return json.dumps(args, ensure_ascii=False, separators=(",", ":")).encode()

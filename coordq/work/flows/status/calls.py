@@ -1,0 +1,139 @@
+"""Calls that read flows, their steps and edges by pages, and that delete expired flows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape, read_each
+from coordq.engine.call import Argument, Call
+from coordq.errors import FlowNotFound
+from coordq.work.flows.status.view import EdgeView, FlowView, StepView, read_flow, read_step
+
+PAGE_MAX: Final = 500
+"""Flows on a page of a list."""
+
+
+def get_flow(flow_id: str, *, mailbox: str = "") -> Call[FlowView]:
+    """Read a flow without its steps. Raises FlowNotFound, UnrecognizedData.
+
+    mailbox: where to announce the end of the flow.
+    """
+
+    def read(reply: Any) -> FlowView:
+        if not reply:
+            raise FlowNotFound(
+                f"There is no flow {flow_id}: it never existed, or its retention ran out.",
+                id=flow_id,
+            )
+        return read_flow(flow_id, dict(zip(reply[::2], reply[1::2], strict=True)))
+
+    return Call("flows/get", shard_of(flow_id), (flow_id, mailbox), read)
+
+
+def notify_on_completion(ids: Sequence[str], mailbox: str) -> Call[list[str | None]]:
+    """The state of a flow if it has ended, else None; then its end is announced in `mailbox`."""
+    (flow_id,) = ids
+    call = get_flow(flow_id, mailbox=mailbox)
+
+    def read(reply: Any) -> list[str | None]:
+        view = call.read(reply)
+        return [view.state if view.ended else None]
+
+    return Call(call.script, call.shard, call.args, read)
+
+
+def read_completion(entry: bytes) -> tuple[str, str]:
+    """Read an entry of a mailbox: the id of a flow, and the state in which it ended."""
+    flow_id, _, facts = entry.partition(b"\n")
+    return flow_id.decode(), read_json(facts)["state"]
+
+
+@dataclass(frozen=True, slots=True)
+class FlowGraphPage:
+    """Some steps of a flow, and edges."""
+
+    steps: tuple[StepView, ...]
+    edges: tuple[EdgeView, ...]
+    pages: int
+    """Number of pages."""
+
+
+def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
+    """Read a page of the steps and edges of a flow. Pages count from 0."""
+
+    def read(reply: Any) -> FlowGraphPage:
+        pages, *rest = reply
+        if not rest:
+            return FlowGraphPage((), (), pages)
+        graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [[(str, None)]]})
+        records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
+        steps = tuple(
+            read_step(row, life, spec, outcome)
+            for row, (life, spec, outcome) in zip(graph["nodes"], records, strict=True)
+        )
+        return FlowGraphPage(steps, tuple(EdgeView(*row) for row in graph["edges"]), pages)
+
+    return Call("flows/get_graph_page", shard_of(flow_id), (flow_id, page), read)
+
+
+@dataclass(frozen=True, slots=True)
+class FlowListPage:
+    """A page of flows."""
+
+    flows: tuple[FlowView, ...]
+    scanned: int
+    """Flows that were read; 0 at the end of the list."""
+
+
+def list_flows(shard: int, *, offset: int = 0, limit: int = PAGE_MAX) -> Call[FlowListPage]:
+    """Read a page of the flows of a shard, newest first."""
+
+    def read(reply: Any) -> FlowListPage:
+        looked_at, *rest = reply
+        flows = tuple(read_each("flow", _read_listed, zip(rest[::2], rest[1::2], strict=True)))
+        return FlowListPage(flows, looked_at)
+
+    return Call("flows/list", shard, (offset, min(limit, PAGE_MAX)), read)
+
+
+def _read_listed(flow_id: bytes, flat: list[bytes]) -> FlowView:
+    return read_flow(flow_id.decode(), dict(zip(flat[::2], flat[1::2], strict=True)))
+
+
+def check_id(flow_id: object) -> str:
+    """Returns `flow_id` if it has the form of an id. Raises FlowNotFound."""
+    if isinstance(flow_id, str) and is_id(flow_id):
+        return flow_id
+    raise FlowNotFound(
+        f"{flow_id!r} is not a flow's id: ids are 22 characters of 0-9 and a-v.", id=flow_id
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class FlowCleanupPage:
+    """The result of one call."""
+
+    tasks: int
+    """Deleted tasks."""
+    flows: int
+    """1 if a flow is completely deleted now."""
+    due_in_ms: int | None
+    """Time until the next flow expires; 0 if there is more to delete now, None if no flow will."""
+
+
+def cleanup(shard: int, *, limit: int = 200, epoch: int | None = None) -> Call[FlowCleanupPage]:
+    """Delete a page of a flow whose ttl is over, or that was not started within an hour.
+
+    epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
+    """
+
+    def read(reply: Any) -> FlowCleanupPage:
+        tasks, flows, due_in_ms = reply
+        return FlowCleanupPage(tasks, flows, due_in_ms if due_in_ms >= 0 else None)
+
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, limit)
+    return Call("flows/cleanup", shard, args, read)

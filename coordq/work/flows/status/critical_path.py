@@ -1,0 +1,286 @@
+"""Forecasts when a flow will end, with its critical path and its bottlenecks.
+
+Durations come from tasks of the same name in earlier flows (HASH task-durations), or from the
+caller. The forecast assumes that every task starts as soon as it can, so a busy fleet will be
+later. It also assumes that conditions hold and that nothing else fails: fallbacks and tasks that
+run after a failure are left out until one happens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
+from coordq.work.tasks.builtin_names import APPROVAL, SIGNAL
+
+ENDED: Final = frozenset({"succeeded", "failed", "cancelled", "skipped", "gone"})
+UNSTARTED: Final = frozenset({"", "waiting"})
+BOTTLENECKS_MAX: Final = 5
+"""Bottlenecks in a forecast."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timing(JSONFields):
+    """When a task that has not ended is expected to run."""
+
+    JSON_PROPERTIES: ClassVar = ("critical",)
+
+    key: str
+    name: str
+    duration_ms: float
+    """How long it will run, from now or from its start."""
+    start_ms: float
+    """The earliest start, in milliseconds since 1970."""
+    finish_ms: float
+    slack_ms: float
+    """How much later it may end without delaying the flow."""
+
+    @property
+    def critical(self) -> bool:
+        """Whether a delay of this task delays the flow."""
+        return self.slack_ms < 1
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, in whole milliseconds."""
+        return _rounded(JSONFields.to_json(self))
+
+
+@dataclass(frozen=True, slots=True)
+class Bottleneck(JSONFields):
+    """Tasks of one name that take much of the critical path."""
+
+    name: str
+    keys: tuple[str, ...]
+    """The keys of those on the critical path."""
+    total_ms: float
+    """Their durations together."""
+    waiting: int
+    """How many unfinished tasks come after the first of them."""
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, in whole milliseconds."""
+        return _rounded(JSONFields.to_json(self))
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast(JSONFields):
+    """The expected course of a flow."""
+
+    finish_ms: float | None
+    """The earliest end, in milliseconds since 1970. None if the duration of no task is known, or if
+    the flow waits for an approval or a signal."""
+    path: tuple[str, ...]
+    """The keys of the remaining critical path, in order."""
+    timings: Mapping[str, Timing]
+    """For each unfinished task that is expected to run, by key."""
+    bottlenecks: tuple[Bottleneck, ...]
+    """Up to five, the longest first."""
+    estimated: tuple[str, ...]
+    """Names of tasks with an unknown duration; the average of the others is used."""
+    waits_for: tuple[str, ...]
+    """Keys of approvals and signals that the flow waits for, now or later."""
+
+    @property
+    def expected(self) -> dict[str, int]:
+        """The expected end of each unfinished task, by key; for milestones."""
+        if self.finish_ms is None:
+            return {}
+        return {key: round(timing.finish_ms) for key, timing in self.timings.items()}
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, in whole milliseconds."""
+        timings = [timing.to_json() for timing in self.timings.values()]
+        return {**_rounded(JSONFields.to_json(self)), "timings": timings}
+
+
+def _rounded(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: round(one) if isinstance(one, float) else one for name, one in values.items()}
+
+
+def read_durations(fields: Mapping[bytes, bytes]) -> dict[str, float]:
+    """Mean durations in ms by task name, from HASH task-durations. Invalid fields are ignored."""
+    sums: dict[str, dict[str, float]] = {}
+    for field, value in fields.items():
+        name, _, what = field.decode(errors="replace").rpartition(":")
+        try:
+            sums.setdefault(name, {})[what] = float(value)
+        except ValueError:
+            continue
+    return {
+        name: sum_and_count["ms"] / sum_and_count["n"]
+        for name, sum_and_count in sums.items()
+        if sum_and_count.get("n", 0) > 0 and sum_and_count.get("ms", -1) >= 0
+    }
+
+
+def compute_forecast(
+    graph: Graph,
+    durations_ms: Mapping[str, float],
+    *,
+    now_ms: float = 0,
+    since_ms: Mapping[str, float] | None = None,
+    given_ms: Mapping[str, float] | None = None,
+) -> Forecast:
+    """Forecast the course of a flow. For a plan, with now_ms=0, `finish_ms` is its duration.
+
+    durations_ms: mean durations in ms by task name. since_ms: when each task entered its state, by
+    id.
+    given_ms: durations of single steps, such as their estimates, by key.
+    """
+    return _Forecaster(graph, durations_ms, now_ms, since_ms or {}, given_ms or {}).forecast()
+
+
+class _Forecaster:
+    """Computes one forecast."""
+
+    def __init__(
+        self,
+        graph: Graph,
+        durations_ms: Mapping[str, float],
+        now_ms: float,
+        since_ms: Mapping[str, float],
+        given_ms: Mapping[str, float],
+    ) -> None:
+        self.graph = graph
+        self.now_ms = now_ms
+        self.pace = durations_ms
+        self.since_ms = since_ms
+        self.given_ms = given_ms
+        self.order = graph.order()
+        self.nodes = {node.id: node for node in graph.nodes}
+        self.edges = graph.parents()
+        self.expected = self._expected()
+        self.pending = [one for one in self.order if one in self.expected]
+        self.parents = {
+            one: [edge.parent for edge in self.edges[one] if edge.parent in self.expected]
+            for one in self.pending
+        }
+        self.average = sum(durations_ms.values()) / len(durations_ms) if durations_ms else 0.0
+
+    def _expected(self) -> set[str]:
+        """The ids of the unfinished tasks that are going to run."""
+        found: set[str] = set()
+        for one in self.order:
+            node, edges = self.nodes[one], self.edges[one]
+            started = node.state not in UNSTARTED
+            reached = not edges or any(self._is_expected_to_count(edge, found) for edge in edges)
+            if node.state not in ENDED and (started or reached):
+                found.add(one)
+        return found
+
+    def _is_expected_to_count(self, edge: RenderEdge, expected: set[str]) -> bool:
+        """Whether an edge is expected to be met. Only failures that have happened count."""
+        state = self.nodes[edge.parent].state
+        if edge.on in ("failure", "fallback"):
+            return state == "failed"
+        if state not in ENDED:
+            return edge.parent in expected
+        return edge.on == "always" or state == "succeeded" or edge.policy in ("continue", "ignore")
+
+    def _remaining_ms(self, node: RenderNode) -> float:
+        """How long a task will run, from now or from its start."""
+        known = self.given_ms.get(node.key)
+        if known is None:
+            known = self.pace.get(node.name)
+        if known is None:
+            known = self.average if node.kind == "task" else 0.0
+        ran_ms = self.now_ms - self.since_ms.get(node.id, self.now_ms)
+        return max(known - ran_ms, 0.0) if node.state == "running" else known
+
+    def forecast(self) -> Forecast:
+        finish: dict[str, float] = {}
+        start: dict[str, float] = {}
+        remaining_ms = {one: self._remaining_ms(self.nodes[one]) for one in self.pending}
+        for one in self.pending:
+            start[one] = max((finish[p] for p in self.parents[one]), default=self.now_ms)
+            finish[one] = start[one] + remaining_ms[one]
+        end = max(finish.values(), default=self.now_ms)
+        latest = self._latest(remaining_ms, end)
+        timings = {
+            node.key: Timing(
+                node.key,
+                node.name,
+                remaining_ms[one],
+                start[one],
+                finish[one],
+                latest[one] - finish[one],
+            )
+            for one in self.pending
+            for node in (self.nodes[one],)
+        }
+        path = self._path(finish)
+        guessed = self._guessed()
+        waits = tuple(
+            self.nodes[one].key
+            for one in self.pending
+            if self.nodes[one].name in (APPROVAL, SIGNAL)
+        )
+        unknown = bool(waits) or (bool(guessed) and not self.pace)
+        return Forecast(
+            finish_ms=None if unknown and self.pending else end,
+            path=tuple(self.nodes[one].key for one in path),
+            timings=timings,
+            bottlenecks=self._bottlenecks(path, remaining_ms),
+            estimated=guessed,
+            waits_for=waits,
+        )
+
+    def _latest(self, remaining_ms: Mapping[str, float], end: float) -> dict[str, float]:
+        """The latest end of each task that does not delay the flow."""
+        latest = dict.fromkeys(self.pending, end)
+        for one in reversed(self.pending):
+            for parent in self.parents[one]:
+                latest[parent] = min(latest[parent], latest[one] - remaining_ms[one])
+        return latest
+
+    def _path(self, finish: Mapping[str, float]) -> list[str]:
+        """The critical path, found from its end: each task after the parent that ends last."""
+        path: list[str] = []
+        ends: Iterable[str] = self.pending
+        while True:
+            last = max(ends, key=lambda one: finish[one], default=None)
+            if last is None:
+                return path[::-1]
+            path.append(last)
+            ends = self.parents[last]
+
+    def _guessed(self) -> tuple[str, ...]:
+        nodes = [self.nodes[one] for one in self.pending]
+        return tuple(
+            dict.fromkeys(
+                node.name
+                for node in nodes
+                if node.kind == "task"
+                and node.key not in self.given_ms
+                and node.name not in self.pace
+            )
+        )
+
+    def _bottlenecks(
+        self, path: Iterable[str], remaining_ms: Mapping[str, float]
+    ) -> tuple[Bottleneck, ...]:
+        by_name: dict[str, list[str]] = {}
+        for one in path:
+            by_name.setdefault(self.nodes[one].name, []).append(one)
+        longest = sorted(
+            ((sum(remaining_ms[one] for one in ids), name, ids) for name, ids in by_name.items()),
+            key=lambda found: (-found[0], found[1]),
+        )
+        return tuple(
+            Bottleneck(
+                name, tuple(self.nodes[one].key for one in ids), holds, self._count_after(ids[0])
+            )
+            for holds, name, ids in longest[:BOTTLENECKS_MAX]
+            if holds > 0
+        )
+
+    def _count_after(self, first: str) -> int:
+        """How many expected tasks come after one, directly or not."""
+        after = {first}
+        for one in self.pending:
+            if not after.isdisjoint(self.parents[one]):
+                after.add(one)
+        return len(after) - 1

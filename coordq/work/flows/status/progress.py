@@ -1,0 +1,125 @@
+"""The progress of a flow: its active tasks, milestones and forecast."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.work.flows.milestones import Milestone, milestones
+from coordq.work.flows.render.graph import graph_of_view
+from coordq.work.flows.status.critical_path import Forecast, compute_forecast
+from coordq.work.flows.status.view import FlowView, StepView
+from coordq.work.tasks.progress import Progress
+
+ACTIVE_STATES: Final = frozenset({"running", "suspended"})
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveTask:
+    """A task of a flow that runs or is suspended."""
+
+    step: StepView
+    progress: Progress | None = None
+    """The progress that its handler reported."""
+    left_s: float | None = None
+    """Seconds until it ends: as it reported, at its present speed, or as similar tasks took."""
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON."""
+        return {
+            "key": self.step.key,
+            "id": self.step.id,
+            "name": self.step.name,
+            "state": self.step.state,
+            "worker": self.step.worker,
+            "progress": self.progress.to_json() if self.progress else None,
+            "left_s": self.left_s,
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class FlowProgress(JSONFields):
+    """A flow with its progress and forecast."""
+
+    JSON_HIDDEN: ClassVar = ("flow",)
+    JSON_PROPERTIES: ClassVar = ("left_s",)
+
+    flow: FlowView
+    active_tasks: tuple[ActiveTask, ...]
+    forecast: Forecast
+    milestones: tuple[Milestone, ...]
+    tasks_per_s: float | None
+    """Tasks that ended per second since the start; None before the first."""
+
+    @property
+    def left_s(self) -> float | None:
+        """Seconds until the flow ends at its present speed; None if that is unknown.
+
+        While steps with an `estimate` are left, it is at least the length of the critical path.
+        """
+        forecast = self.forecast
+        if self.flow.ended or forecast.waits_for:
+            return None
+        by_speed = None if self.tasks_per_s is None else self.flow.left / self.tasks_per_s
+        if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.steps):
+            path_ms = sum(forecast.timings[key].duration_ms for key in forecast.path)
+            return max(path_ms / 1000, by_speed or 0)
+        return by_speed
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON. It has only the active tasks, and no edges."""
+        values = self.flow.to_json()
+        del values["steps"], values["edges"]
+        return {**values, "fraction": self.flow.fraction, **JSONFields.to_json(self)}
+
+
+def compute_progress(
+    view: FlowView,
+    *,
+    durations_ms: Mapping[str, float],
+    progress: Mapping[str, Progress | None],
+    now_ms: int,
+) -> FlowProgress:
+    """The progress of a flow that was read with its steps and edges.
+
+    durations_ms: mean durations in ms by task name. progress: what active tasks reported, by id.
+    """
+    since_ms = {step.id: float(step.since_ms) for step in view.steps if step.since_ms}
+    estimates_ms = {
+        step.key: step.estimate_ms
+        for step in view.steps
+        if step.estimate_ms and step.name not in durations_ms
+    }
+    forecast = compute_forecast(
+        graph_of_view(view), durations_ms, now_ms=now_ms, since_ms=since_ms, given_ms=estimates_ms
+    )
+    states = {step.key: view.effective_step(step).state for step in view.steps}
+    busy = tuple(
+        _active_task(step, progress.get(step.id), forecast, now_ms)
+        for step in view.steps
+        if step.state in ACTIVE_STATES
+    )
+    elapsed_s = ((view.ended_ms or now_ms) - view.started_ms) / 1000 if view.started_ms else 0.0
+    ended = view.total - view.left
+    return FlowProgress(
+        flow=view,
+        active_tasks=busy,
+        forecast=forecast,
+        milestones=milestones(view.about, states, now_ms=now_ms, expected_ms=forecast.expected),
+        tasks_per_s=ended / elapsed_s if ended and elapsed_s > 0 else None,
+    )
+
+
+def _active_task(
+    step: StepView, progress: Progress | None, forecast: Forecast, now_ms: int
+) -> ActiveTask:
+    if step.state != "running":
+        return ActiveTask(step)
+    left_s = progress.left_s((now_ms - step.since_ms) / 1000) if progress else None
+    timing = forecast.timings.get(step.key)
+    is_known = step.estimate_ms or step.name not in forecast.estimated
+    if left_s is None and timing is not None and is_known:
+        left_s = timing.duration_ms / 1000
+    return ActiveTask(step, progress, left_s)

@@ -1,0 +1,287 @@
+"""A snapshot of a flow that was submitted: its counters, its steps and their edges.
+
+The counters cost the same for ten steps and ten thousand. Steps and edges are read page by page,
+and only on request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, ClassVar, Final
+
+from coordq.base.ids import created_ms
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
+from coordq.errors import UnrecognizedData
+from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.model import BY_LETTER, TaskState
+
+SKIPPED: Final = "skipped"
+"""State of a step that did not run because of a condition or the outcome of its parents. Its task
+is cancelled, with this reason."""
+GONE: Final = "gone"
+"""State of a step whose task has expired."""
+_FULL_LENGTH: Final = 8
+"""Words in the first line of a task that has started, see coordq/work/tasks/model.py."""
+ENDED: Final = frozenset({*(state.value for state in TaskState if state.ended), SKIPPED})
+OPEN: Final = frozenset({"building", "running", "retrying"})
+"""States of a flow that has not ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class EdgeView(JSONFields):
+    """An edge from a parent to its child."""
+
+    parent: str
+    """The id of a step; that of the flow for a child without parents."""
+    child: str
+    on: str = "success"
+    policy: str = "fail"
+    condition: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StepView(JSONFields):
+    """A step of a flow, with the state of its task."""
+
+    JSON_HIDDEN: ClassVar = ("result",)
+
+    id: str
+    key: str
+    """Name in the flow."""
+    name: str
+    queue: str
+    kind: str = "task"
+    """task, approval, signal or timer."""
+    state: str = "waiting"
+    """The state of its task, `skipped` or `gone`."""
+    attempt: int = 0
+    since_ms: int = 0
+    """When it entered its state; 0 if nothing has happened yet."""
+    worker: str | None = None
+    result: Any = None
+    error: dict[str, Any] | None = None
+    fallback: str | None = None
+    """The id of the step that runs in its place when it fails for good."""
+    is_callback: bool = False
+    """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
+    callback_on: str = ""
+    """For a callback itself: success or failure."""
+    estimate_ms: int = 0
+    """Its option `estimate`; 0: none."""
+
+    @property
+    def ended(self) -> bool:
+        """Whether the step has ended."""
+        return self.state in ENDED
+
+    @property
+    def reason(self) -> str | None:
+        """Why it failed or was cancelled, as a code."""
+        return None if self.error is None else self.error.get("reason")
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, without the result. Times that have not come are null."""
+        return _null_times(JSONFields.to_json(self))
+
+
+@dataclass(frozen=True)
+class FlowView(JSONFields):
+    """A snapshot of a flow."""
+
+    id: str
+    name: str
+    state: str
+    """building (not started yet), running, retrying, succeeded, failed or cancelled."""
+    created_ms: int
+    started_ms: int
+    """0 if it has not started."""
+    ended_ms: int
+    """0 if it has not ended."""
+    total: int
+    """Number of steps."""
+    left: int
+    """Number of steps that have not ended."""
+    succeeded: int
+    failed: int
+    handled: int
+    """Failures that a fallback, or a step after a failure, has handled."""
+    cancelled: int
+    skipped: int
+    progressed_ms: int
+    """When a step ended last."""
+    ttl_s: int
+    """How long it is kept after its end."""
+    about: dict[str, Any] = field(default_factory=dict)
+    """As in `FlowPlan.about`."""
+    stuck_reason: str | None = None
+    """Why it has been stuck since a step ended last, if a supervisor has noticed that."""
+    outcome: str | None = None
+    """The state in which it ends. It is known when its callbacks start; before that it is None."""
+    cause: str | None = None
+    """Why it failed or was cancelled, for people. Read together with the steps."""
+    result: Any = None
+    """The result of the step that it returns, if it has succeeded. Read together with the steps."""
+    steps: tuple[StepView, ...] = ()
+    """Its steps in order, if they were requested."""
+    edges: tuple[EdgeView, ...] = ()
+
+    @property
+    def ended(self) -> bool:
+        """Whether the flow has ended."""
+        return self.state not in OPEN
+
+    @property
+    def fraction(self) -> float:
+        """The share of steps that have ended, from 0 to 1."""
+        return 1.0 if not self.total else (self.total - self.left) / self.total
+
+    def step(self, key: str) -> StepView:
+        """The step with this key. Raises KeyError."""
+        return {step.key: step for step in self.steps}[key]
+
+    @cached_property
+    def by_id(self) -> Mapping[str, StepView]:
+        """The steps by id."""
+        return {step.id: step for step in self.steps}
+
+    @property
+    def returns(self) -> str:
+        """The key of the step whose result the flow returns; "" if it returns results by key."""
+        return str(self.about.get("returns", ""))
+
+    def returned_step(self) -> StepView | None:
+        """The step whose result the flow returns, or its fallback; None if there is none."""
+        found = (step for step in self.steps if step.key == self.returns)
+        return next((self.effective_step(step) for step in found), None)
+
+    def failures(self) -> tuple[StepView, ...]:
+        """The steps that failed for good and were not replaced by a fallback."""
+        failed = (step for step in self.steps if step.state == TaskState.FAILED)
+        return tuple(step for step in failed if self.effective_step(step) is step)
+
+    def parents_of(self, task_id: str) -> tuple[StepView, ...]:
+        """The parents of a step, or their fallbacks."""
+        parents = (self.by_id.get(edge.parent) for edge in self.edges if edge.child == task_id)
+        return tuple(self.effective_step(step) for step in parents if step is not None)
+
+    def last_steps(self) -> dict[str, StepView]:
+        """The last steps of the flow, after which no other one runs on success, by key.
+
+        A step that was replaced by its fallback keeps its key. Callbacks and maps over a result are
+        left out.
+        """
+        excluded = {step.id for step in self.steps if step.is_callback}
+        before = {
+            edge.parent
+            for edge in self.edges
+            if edge.on != "failure" and edge.child not in excluded
+        }
+        excluded |= {step.id for step in self.steps if step.name == EXPAND}
+        excluded |= {step.fallback for step in self.steps if step.fallback is not None}
+        ends = (step for step in self.steps if step.id not in excluded)
+        return {step.key: self.effective_step(step) for step in ends if step.id not in before}
+
+    def effective_step(self, step: StepView) -> StepView:
+        """The step itself, or the fallback that replaced it."""
+        while step.state == TaskState.FAILED and step.fallback is not None:
+            other = self.by_id.get(step.fallback)
+            if other is None:
+                break
+            step = other
+        return step
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON. Times that have not come are null."""
+        return _null_times(JSONFields.to_json(self))
+
+
+def _null_times(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: one or None if name.endswith("_ms") else one for name, one in values.items()}
+
+
+def _count_succeeded(texts: Mapping[str, bytes]) -> int:
+    """Steps that ended in no other way. Redis does not count them, since they are the most."""
+    ended = read_int(texts.get("total", 0)) - read_int(texts.get("left", 0))
+    return ended - sum(read_int(texts.get(how, 0)) for how in ("failed", "cancelled", "skipped"))
+
+
+def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
+    """Why the flow is stuck, unless a step ended since. See lua/flows/mark_stuck.lua."""
+    moved, _, rest = texts.get("stuck", b"").decode().partition(" ")
+    stuck = moved and moved == texts.get("moved", b"").decode()
+    return rest.partition(" ")[2] if stuck else None
+
+
+def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
+    """Read the fields of HASH flow:<id>. Raises UnrecognizedData if coordq did not write it."""
+    texts = {name.decode(): value for name, value in fields.items()}
+    try:
+        return FlowView(
+            id=flow_id,
+            name=texts.get("name", b"?").decode(),
+            state=texts["state"].decode(),
+            created_ms=read_ms(texts.get("created", 0)) or created_ms(flow_id),
+            started_ms=read_ms(texts.get("started", 0)),
+            ended_ms=read_ms(texts.get("ended", 0)),
+            progressed_ms=read_ms(texts.get("moved", 0)),
+            ttl_s=read_int(texts.get("ttl_s", 0)),
+            about=check_shape(read_json(texts.get("about") or b"{}"), dict),
+            outcome=texts.get("state" if "ended" in texts else "outcome", b"").decode() or None,
+            stuck_reason=_read_blocker(texts),
+            total=read_int(texts.get("total", 0)),
+            left=read_int(texts.get("left", 0)),
+            succeeded=_count_succeeded(texts),
+            failed=read_int(texts.get("failed", 0)),
+            handled=read_int(texts.get("handled", 0)),
+            cancelled=read_int(texts.get("cancelled", 0)),
+            skipped=read_int(texts.get("skipped", 0)),
+        )
+    except READ_ERRORS as error:
+        raise UnrecognizedData(
+            f"The record of flow {flow_id} holds something coordq did not write ({error}). "
+            f"Remove it with `coordq flow delete {flow_id}`.",
+            id=flow_id,
+        ) from error
+
+
+def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -> StepView:
+    """Read a step from its row of the graph and the lines of its task record.
+
+    Raises UnrecognizedData if coordq did not write them.
+    """
+    task_id, key, name, queue, kind = row
+    step = StepView(task_id, key, name, queue, kind)
+    if not life:
+        return replace(step, state=GONE)
+    try:
+        fields = life.decode().split(" ")
+        state = BY_LETTER[fields[0][0]]
+        started = len(fields) >= _FULL_LENGTH
+        flags = fields[7] if started else ""
+        value = read_json(outcome) if outcome else None
+        return replace(
+            step,
+            state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,
+            attempt=int(fields[2]) if started else 0,
+            since_ms=read_ms(fields[4]) if started else 0,
+            worker=fields[5] if started and fields[5] != "-" else None,
+            result=value if state is TaskState.SUCCEEDED else None,
+            error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
+            fallback=_spec_option(spec, b" k="),
+            estimate_ms=read_ms(_spec_option(spec, b" g=") or 0),
+            is_callback=b" E=" in spec,
+            callback_on={"s": "success", "f": "failure"}.get(_spec_option(spec, b" E=") or "", ""),
+        )
+    except READ_ERRORS as error:
+        raise UnrecognizedData(
+            f"The record of task {task_id} holds something coordq did not write: {life[:60]!r}.",
+            id=task_id,
+        ) from error
+
+
+def _spec_option(spec: bytes, name: bytes) -> str | None:
+    _, found, rest = spec.partition(name)
+    return rest.split(b" ", 1)[0].decode() if found else None

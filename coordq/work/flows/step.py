@@ -1,0 +1,278 @@
+"""Steps of a flow that is being built, their results, and groups of steps.
+
+A Step is a task that has not run yet. As an argument of a later task it stands for its result;
+`step["files"][0]` for a part of the result, `step.error` for the reason why it failed,
+`step.or_none` for the result or null, and `fast | deep` for the first result that exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from coordq.errors import InvalidFlow
+from coordq.work.flows.condition_parser import Condition
+from coordq.work.flows.model import refuse
+from coordq.work.tasks.options import TaskTemplate
+
+
+class FlowProtocol(Protocol):
+    """The methods of a flow that its steps call."""
+
+    name: str
+
+    def join(self, task: Any, /, of: Any, args: Any = None, **options: Any) -> Step: ...
+    def is_dynamic_map(self, step: Step) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """The result of a step, its error, or a part of either."""
+
+    step: Step
+    mark: str = ""
+    """Which of them, as in `work/tasks/result_refs.py`."""
+    path: tuple[str, ...] = ()
+
+    def __getitem__(self, part: str | int) -> StepResult:
+        """A field, or an item of a list by its index from 0."""
+        if isinstance(part, bool) or not isinstance(part, str | int):
+            refuse(
+                self.step.flow.name, self.step.key, f"[{part!r}] is neither a field nor an index"
+            )
+        if isinstance(part, int) and part < 0:
+            refuse(self.step.flow.name, self.step.key, f"[{part}]: count from the start, from 0")
+        return StepResult(self.step, self.mark, (*self.path, str(part)))
+
+    __iter__ = None
+    """Not iterable, since the result does not exist yet; `flow.map` iterates over it later."""
+
+    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+        return FirstResult((self, *_results_of(other)))
+
+
+@dataclass(frozen=True, slots=True)
+class FirstResult:
+    """The first of several results that exists, for a task after a branch."""
+
+    inputs: tuple[StepResult, ...]
+
+    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+        return FirstResult((*self.inputs, *_results_of(other)))
+
+
+def _results_of(value: Any) -> tuple[StepResult, ...]:
+    if isinstance(value, FirstResult):
+        return value.inputs
+    if isinstance(value, Step):
+        return (value.result,)
+    if isinstance(value, StepResult):
+        return (value,)
+    raise InvalidFlow(
+        f"{value!r:.60} cannot be combined with the result of a step: write step | step."
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class StepFailure:
+    """In the arguments of a fallback: the error of the task that failed, or a part of it.
+
+    `Flow.ERROR` is an object with reason, type and message; `Flow.ERROR["message"]` is a text.
+    """
+
+    path: tuple[str, ...] = ()
+
+    def __getitem__(self, part: str) -> StepFailure:
+        return StepFailure((*self.path, str(part)))
+
+    __iter__ = None
+
+
+ERROR = StepFailure()
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A parent with conditions of its own, made by `step.link(...)`."""
+
+    step: Step
+    on: str | None = None
+    if_failed: str | None = None
+    when: Condition | str | None = None
+
+
+class Step:
+    """A task of a flow that is being built."""
+
+    __slots__ = ("flow", "key", "kind", "name")
+
+    def __init__(self, flow: FlowProtocol, key: str, name: str, kind: str = "task") -> None:
+        self.flow = flow
+        self.key = key
+        """Name in the flow."""
+        self.name = name
+        """Name of its task."""
+        self.kind = kind
+        """task, approval, signal or timer."""
+
+    @property
+    def result(self) -> StepResult:
+        """The result, which the step itself stands for as well."""
+        return StepResult(self)
+
+    @property
+    def error(self) -> StepResult:
+        """Why it failed, an object with reason, type and message; null if it did not fail."""
+        return StepResult(self, "!")
+
+    @property
+    def or_none(self) -> StepResult:
+        """The result, or null if there is none."""
+        return StepResult(self, "?")
+
+    def __getitem__(self, part: str | int) -> StepResult:
+        """A part of the result."""
+        return self.result[part]
+
+    __iter__ = None
+
+    def __or__(self, other: Step | StepResult | FirstResult) -> FirstResult:
+        return self.result | other
+
+    @property
+    def settled(self) -> StepResult:
+        """How it ended, {"ok": <result>} or {"error": ...}. The child runs after either."""
+        return StepResult(self, "=")
+
+    def link(
+        self,
+        *,
+        on: str | None = None,
+        if_failed: str | None = None,
+        when: Condition | str | None = None,
+    ) -> Link:
+        """A parent with conditions of its own, for the `after` of another step."""
+        return Link(self, on, if_failed, when)
+
+    def __repr__(self) -> str:
+        named = "" if self.key == self.name else f" ({self.name})"
+        return f"<Step {self.key}{named} of flow {self.flow.name}>"
+
+
+class StepGroup(Sequence[Step]):
+    """Steps in order. As an argument it stands for the list of their results, in this order."""
+
+    def __init__(
+        self, flow: FlowProtocol, steps: Sequence[Step], *, over: Step | None = None, mark: str = ""
+    ) -> None:
+        self.flow = flow
+        self._steps = tuple(steps)
+        self.over = over
+        """For a map over a result: the step that creates its tasks. The group has no steps then."""
+        self.mark = mark
+        """What each step contributes to an argument, as in `work/tasks/result_refs.py`."""
+
+    @property
+    def awaited_steps(self) -> tuple[Step, ...]:
+        """The steps that must end before the group has ended."""
+        return self._steps if self.over is None else (self.over,)
+
+    @property
+    def settled(self) -> StepGroup:
+        """As an argument: how each step ended, {"ok": <result>} or {"error": ...}, in order."""
+        return StepGroup(self.flow, self._steps, over=self.over, mark="=")
+
+    @property
+    def first_result(self) -> FirstResult:
+        """As an argument: the first of their results that exists, in order.
+
+        For a task with `first=1` it is the result of the step that succeeded first.
+        """
+        if not self:
+            raise InvalidFlow(f"flow {self.flow.name!r}: an empty group has no result.")
+        return FirstResult(tuple(one.result for one in self))
+
+    def reduce(
+        self, task: Any, /, args: Any = None, *, into: str = "parts", **options: Any
+    ) -> Step:
+        """Add a task that gets all results as the list `into`. Options as for `Flow.task`."""
+        return self.flow.join(task, self, args, into=into, **options)
+
+    def __len__(self) -> int:
+        self._check_known()
+        return len(self._steps)
+
+    def __iter__(self) -> Iterator[Step]:
+        self._check_known()
+        return iter(self._steps)
+
+    def __getitem__(self, which: Any) -> Any:
+        """A step by its index or its key."""
+        self._check_known()
+        if not isinstance(which, str):
+            return self._steps[which]
+        found = [one for one in self._steps if one.key == which or one.key.endswith(f".{which}")]
+        if len(found) != 1:
+            refuse(self.flow.name, which, "the group has no such step, or several")
+        return found[0]
+
+    def _check_known(self) -> None:
+        if self.over is not None:
+            refuse(
+                self.flow.name,
+                self.over.key,
+                "its tasks are created when the flow runs: use .reduce, or pass the group itself",
+            )
+
+    def __repr__(self) -> str:
+        tasks = f"over {self.over.key}" if self.over is not None else f"of {len(self._steps)}"
+        return f"<Group {tasks} in flow {self.flow.name}>"
+
+
+Value = StepResult | FirstResult | StepGroup | list[StepResult | FirstResult]
+"""The value of a parameter that is filled in when the task runs."""
+
+
+def inputs_of(value: Value) -> tuple[StepResult, ...]:
+    """The results that a value consists of."""
+    if isinstance(value, StepResult):
+        return (value,)
+    if isinstance(value, FirstResult):
+        return value.inputs
+    if isinstance(value, StepGroup):
+        return tuple(StepResult(one, value.mark) for one in value.awaited_steps)
+    return tuple(inner for one in value for inner in inputs_of(one))
+
+
+@dataclass(slots=True)
+class EdgeSpec:
+    """An edge of a flow that is being built, see `plan.Edge`."""
+
+    on: str = "success"
+    policy: str = "fail"
+    condition: Condition | None = None
+
+
+@dataclass(slots=True, eq=False)
+class StepSpec:
+    """Everything about a step of a flow that is being built."""
+
+    step: Step
+    template: TaskTemplate
+    args: bytes
+    """Arguments as JSON, without inputs."""
+    inputs: dict[str, Value] = field(default_factory=dict)
+    delay_ms: int = 0
+    edges: dict[Step, EdgeSpec] = field(default_factory=dict)
+    need: int = 0
+    early: bool = False
+    cancel_losers: bool = False
+    fallback: Step | None = None
+    fallback_of: Step | None = None
+    signal: str = ""
+    callback_on: str = ""
+    """success or failure: it is a callback, which runs after the whole flow has ended so."""
+    map_args: dict[str, Any] | None = None
+    """For a map over a result: the arguments of `coordq.expand`, see `dynamic_map.py`."""
+    map_inputs: dict[str, Value] = field(default_factory=dict)

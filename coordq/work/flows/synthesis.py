@@ -1,0 +1,219 @@
+"""Compares the answers of several agents to one question.
+
+Every answer is kept, with its agent and its evidence. Equal answers are grouped, and agreement is
+counted. Nothing is averaged: if no answer has a majority, the result says so. Scores that agents
+give themselves are kept and never used.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from coordq.base.json_fields import JSONFields
+from coordq.errors import InvalidInput
+from coordq.work.flows.similar_agents import TRAITS, diversity_warnings
+
+
+@dataclass(frozen=True, slots=True)
+class AgentAnswer(JSONFields):
+    """The answer of one agent."""
+
+    agent: str
+    value: Any
+    """Any JSON value."""
+    evidence: tuple[str, ...] = ()
+    """What supports the answer: quotations, addresses, file names."""
+    task: str | None = None
+    """The id of the task that gave it."""
+    about: Mapping[str, Any] | None = None
+    """Further data of the agent, such as its own score. Kept, never used."""
+    role: str | None = None
+    owner: str | None = None
+    model: str | None = None
+    """Role, owner and model are what the agent says of itself. They decide only about warnings."""
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, without empty optional fields."""
+        fields = JSONFields.to_json(self).items()
+        return {name: value for name, value in fields if value or name in ("agent", "value")}
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerGroup(JSONFields):
+    """Equal answers of several agents."""
+
+    JSON_PROPERTIES: ClassVar = ("agents",)
+
+    value: Any
+    """The value of the first answer."""
+    answers: tuple[AgentAnswer, ...]
+
+    @property
+    def agents(self) -> tuple[str, ...]:
+        """The agents that gave it, each once, in the order of their answers."""
+        return tuple(dict.fromkeys(answer.agent for answer in self.answers))
+
+    @property
+    def evidence(self) -> tuple[str, ...]:
+        """The evidence of all answers, each item once."""
+        return tuple(dict.fromkeys(item for one in self.answers for item in one.evidence))
+
+
+@dataclass(frozen=True, slots=True)
+class Synthesis:
+    """All answers to a question, in groups of equal ones."""
+
+    opinions: tuple[AnswerGroup, ...]
+    """The groups with the most agents first, then in the order of their first answers."""
+    silent: tuple[str, ...] = ()
+    """Agents that were asked and gave no answer."""
+
+    @property
+    def agents(self) -> tuple[str, ...]:
+        """The agents that answered, each once."""
+        named = (agent for opinion in self.opinions for agent in opinion.agents)
+        return tuple(dict.fromkeys(named))
+
+    @property
+    def unanimous(self) -> bool:
+        """Whether all agents that were asked gave the same answer."""
+        return len(self.opinions) == 1 and not self.silent
+
+    @property
+    def majority(self) -> AnswerGroup | None:
+        """The answer of more than half of the agents that were asked, or None.
+
+        Silent agents count as asked. An agent that gave different answers supports none of them.
+        """
+        asked = len(self.agents) + len(self.silent)
+        for opinion in self.opinions:
+            agents = [agent for agent in opinion.agents if agent not in self.inconsistent_agents]
+            if 2 * len(agents) > asked:
+                return opinion
+        return None
+
+    @property
+    def dissent(self) -> tuple[AnswerGroup, ...]:
+        """All opinions except that of the majority."""
+        return tuple(opinion for opinion in self.opinions if opinion is not self.majority)
+
+    @property
+    def inconsistent_agents(self) -> tuple[str, ...]:
+        """Agents that gave different answers."""
+        return tuple(
+            agent
+            for agent in self.agents
+            if sum(agent in opinion.agents for opinion in self.opinions) > 1
+        )
+
+    @property
+    def voters(self) -> tuple[dict[str, str | None], ...]:
+        """Name (`agent`), role, owner and model of each agent that answered; None if not given."""
+        fields = ("agent", *TRAITS)
+        return tuple({name: getattr(one, name) for name in fields} for one in self._one_per_agent())
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A sentence for a role, owner or model that all agents that answered have."""
+        return diversity_warnings(self._one_per_agent())
+
+    def _one_per_agent(self) -> list[AgentAnswer]:
+        return list({one.agent: one for group in self.opinions for one in group.answers}.values())
+
+    def to_json(self) -> dict[str, Any]:
+        """As plain JSON, with the counts."""
+        majority = self.majority
+        return {
+            "asked": len(self.agents) + len(self.silent),
+            "answered": len(self.agents),
+            "unanimous": self.unanimous,
+            "majority": None if majority is None else majority.value,
+            "agree": 0 if majority is None else len(majority.agents),
+            "opinions": [opinion.to_json() for opinion in self.opinions],
+            "silent": list(self.silent),
+            "inconsistent_agents": list(self.inconsistent_agents),
+            "voters": list(self.voters),
+            "warnings": list(self.warnings),
+        }
+
+
+def same_json(value: Any) -> Hashable:
+    """A key that is equal for equal JSON values: for 1 and 1.0, and for any order of fields.
+
+    True does not equal 1. Raises InvalidInput when `value` is not JSON.
+    """
+    try:
+        return json.dumps(_normalized(value), sort_keys=True, ensure_ascii=False, allow_nan=False)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidInput(f"An answer must be JSON: {error}.") from error
+
+
+def _normalized(value: Any) -> Any:
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    if isinstance(value, Mapping):
+        return {key: _normalized(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_normalized(part) for part in value]
+    return value
+
+
+def same_words(value: Any) -> Hashable:
+    """Like `same_json`, but ignores the case of texts and the amount of white space.
+
+    Raises InvalidInput when `value` is not JSON.
+    """
+    words = " ".join(value.split()).casefold() if isinstance(value, str) else value
+    return same_json(words)
+
+
+COMPARISON_KEYS: Final[Mapping[str, Callable[[Any], Hashable]]] = {
+    "json": same_json,
+    "casefold": same_words,
+}
+"""Functions that decide which answers are equal, by the names that tasks use."""
+
+
+def synthesize(
+    answers: Iterable[AgentAnswer],
+    *,
+    asked: Iterable[str] = (),
+    same: Callable[[Any], Hashable] = same_json,
+) -> Synthesis:
+    """Group equal answers, and count them.
+
+    asked: agents that were asked; those without an answer are silent.
+    same: returns a key for a value, such as `str.casefold` for texts. Answers with equal keys are
+        equal. It never compares two answers: similarity is not transitive, and groups built on it
+        would show an agreement that does not exist.
+
+    Raises InvalidInput for an answer that is no AgentAnswer or has no agent, and if `same` fails.
+    """
+    groups: dict[Hashable, list[AgentAnswer]] = {}
+    for answer in answers:
+        if not isinstance(answer, AgentAnswer) or not answer.agent:
+            raise InvalidInput(
+                f"{answer!r} is not an AgentAnswer with an agent: give the agent that answered."
+            )
+        groups.setdefault(_answer_key(same, answer), []).append(answer)
+    opinions = [AnswerGroup(given[0].value, tuple(given)) for given in groups.values()]
+    opinions.sort(
+        key=lambda opinion: -len(opinion.agents)
+    )  # stable: keeps the order of first answers
+    answered = {agent for opinion in opinions for agent in opinion.agents}
+    silent = tuple(agent for agent in dict.fromkeys(asked) if agent not in answered)
+    return Synthesis(tuple(opinions), silent)
+
+
+def _answer_key(same: Callable[[Any], Hashable], answer: AgentAnswer) -> Hashable:
+    try:
+        found = same(answer.value)
+        hash(found)
+    except InvalidInput:
+        raise
+    except Exception as error:
+        raise InvalidInput(f"same= failed for the answer of {answer.agent!r}: {error}.") from error
+    return found

@@ -1,0 +1,136 @@
+"""The built-in task `coordq.synthesize`: compares the answers of several steps to one question.
+
+Every worker can run it. Its arguments are filled in like those of other tasks
+(`result_refs.open_all`):
+
+    asked     the keys of the steps, in order, as names of the agents. For a map over a result: its
+              key; the tasks are "<key>.0", "<key>.1", ...
+    same      when two answers are equal: json or casefold, see `synthesis.COMPARISON_KEYS`
+    at_least  how many agents must answer; by default one, unless none was asked
+    answers   how each step ended, {"ok": <result>} or {"error": ...}; filled in
+
+If a result is an object with `value`, and perhaps `evidence`, `about`, `role`, `owner` and `model`,
+these are the fields of the answer; any other result is the answer itself. A step that failed or was
+cancelled counts as asked, and as silent. A step that was skipped was not asked.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from coordq.base.number_validation import is_whole
+from coordq.errors import InvalidArguments, TooFewAnswers
+from coordq.work.flows.model import refuse
+from coordq.work.flows.similar_agents import TRAITS
+from coordq.work.flows.step import Step, StepGroup, StepResult, Value
+from coordq.work.flows.synthesis import COMPARISON_KEYS, AgentAnswer, synthesize
+
+_ANSWER_FIELDS = frozenset({"value", "evidence", "about", *TRAITS})
+
+
+def synthesis_args(
+    flow: str, key: str, of: Any, same: str, at_least: int | None = None
+) -> tuple[dict[str, Any], dict[str, Value]]:
+    """Arguments and inputs of a `coordq.synthesize` task. Raises InvalidFlow."""
+    options = _options(flow, key, same, at_least)
+    if isinstance(of, StepGroup) and of.over is not None:
+        return {"asked": of.over.key, **options}, {"answers": of.settled}
+    steps: list[Step] = []
+    for one in of if isinstance(of, list | tuple | StepGroup) else (of,):
+        if isinstance(one, StepGroup) and one.over is None:
+            steps += one
+        elif isinstance(one, Step):
+            steps.append(one)
+        else:
+            refuse(flow, key, f"{one!r:.60} cannot be asked: give steps, or one map over a result")
+    if not steps:
+        refuse(flow, key, "there is nobody to ask: give steps, or a group")
+    steps = list(dict.fromkeys(steps))
+    if at_least is not None and at_least > len(steps):
+        refuse(flow, key, f"at_least={at_least}: only {len(steps)} are asked")
+    inputs: list[Any] = [StepResult(one, "=") for one in steps]
+    return {"asked": [one.key for one in steps], **options}, {"answers": inputs}
+
+
+def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
+    if same not in COMPARISON_KEYS:
+        refuse(flow, key, f"same={same!r:.40}: use one of {', '.join(COMPARISON_KEYS)}")
+    if at_least is None:
+        return {"same": same}
+    if not is_whole(at_least, 0):
+        refuse(flow, key, f"at_least={at_least!r:.40}: give a number of answers; 0 needs none")
+    return {"same": same, "at_least": at_least}
+
+
+def run_synthesis(args: Mapping[str, Any]) -> dict[str, Any]:
+    """Run the task; returns `Synthesis.to_json()`.
+
+    Raises TooFewAnswers, and InvalidArguments for a malformed answer.
+    """
+    given, asked = args.get("answers"), args.get("asked")
+    same = COMPARISON_KEYS.get(str(args.get("same", "json")))
+    if not isinstance(given, list) or same is None:
+        raise InvalidArguments("There are no answers to compare, or same= is not known.")
+    names = asked if isinstance(asked, list) else [f"{asked}.{at}" for at in range(len(given))]
+    if len(names) != len(given):
+        raise InvalidArguments(f"There are {len(given)} answers from {len(names)} agents.")
+    ended = [
+        (str(name), one) for name, one in zip(names, given, strict=True) if not _was_skipped(one)
+    ]
+    answers = [_answer(name, one["ok"]) for name, one in ended if "ok" in one]
+    least = args.get("at_least")
+    _check_enough(len(answers), len(ended), min(1, len(ended)) if least is None else least)
+    return synthesize(answers, asked=[name for name, _ in ended], same=same).to_json()
+
+
+def _check_enough(answered: int, asked: int, least: Any) -> None:
+    if not isinstance(least, int):
+        raise InvalidArguments(f"at_least={least!r:.40} is not a number of answers.")
+    if answered < least:
+        raise TooFewAnswers(
+            f"{answered} of {asked} agents answered; at least {least} must. See why the others "
+            "failed, or use at_least=0 to go on without them.",
+            answered=answered,
+            asked=asked,
+            least=least,
+        )
+
+
+def _was_skipped(ended: Any) -> bool:
+    if not isinstance(ended, Mapping) or not ended.keys() & {"ok", "error"}:
+        raise InvalidArguments(f"{ended!r:.60} is not the outcome of a task.")
+    error = ended.get("error")
+    reason = error.get("reason") if isinstance(error, Mapping) else ""
+    return str(reason).partition(":")[0] == "skipped"
+
+
+def _answer(agent: str, result: Any) -> AgentAnswer:
+    if (
+        not isinstance(result, Mapping)
+        or "value" not in result
+        or not result.keys() <= _ANSWER_FIELDS
+    ):
+        return AgentAnswer(agent, result)
+    evidence, about = result.get("evidence"), result.get("about")
+    if about is not None and not isinstance(about, Mapping):
+        _refuse(agent, f"`about` is {type(about).__name__}, not an object")
+    if isinstance(evidence, str):
+        evidence = [evidence]
+    if evidence is not None and not isinstance(evidence, list):
+        _refuse(agent, f"`evidence` is {type(evidence).__name__}, not a text or a list")
+    traits = {name: result.get(name) for name in TRAITS}
+    for name, trait in traits.items():
+        if not isinstance(trait, str | None):
+            _refuse(agent, f"`{name}` is {type(trait).__name__}, not a text")
+    texts = tuple(map(_as_text, evidence or ()))
+    return AgentAnswer(agent, result["value"], texts, about=about, **traits)
+
+
+def _as_text(evidence: Any) -> str:
+    return evidence if isinstance(evidence, str) else json.dumps(evidence, ensure_ascii=False)
+
+
+def _refuse(agent: str, why: str) -> NoReturn:
+    raise InvalidArguments(f"The answer of {agent!r} cannot be read: {why}.", agent=agent)

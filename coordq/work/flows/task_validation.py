@@ -1,0 +1,225 @@
+"""Checks the tasks of a flow as `enqueue` does, and finds the inputs in their arguments."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.errors import InvalidArguments, InvalidFlow
+from coordq.work.flows.model import refuse
+from coordq.work.flows.step import FirstResult, Step, StepFailure, StepGroup, StepResult, Value
+from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.builtin_names import RESERVED, VERDICT
+from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, to_seconds
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.result_refs import FROM
+
+_NOT_IN_FLOWS: Final = {
+    "id": "the flow gives its tasks their ids",
+    "at": "a task starts when its parents have ended: put a timer before it, or use delay",
+    "unique": "keys in a flow are unique: enqueue a unique task from a task of the flow",
+    "unique_for": "keys in a flow are unique: enqueue a unique task from a task of the flow",
+    "on_duplicate": "tasks of a flow have no unique keys",
+    "on_full": "a flow is accepted as a whole, also by full queues",
+    "wait": "a flow is accepted as a whole, also by full queues",
+    "durability": "give it for the whole flow, where you run it",
+    "force": "give it for the whole flow, where you run it",
+}
+"""Options that tasks of a flow cannot have, and why."""
+_IGNORED: Final = ("on_duplicate", "on_full", "wait", "durability", "force")
+"""Options that are ignored when they come from the definition of a task."""
+SEARCH_DEPTH: Final = 10
+"""Levels of an argument that are searched for a step, to name its place in an error."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedTask:
+    """A task of a flow after all checks."""
+
+    name: str
+    template: TaskTemplate
+    delay_ms: int
+    args: bytes
+    inputs: dict[str, Value]
+
+
+class CheckedTaskBuilder:
+    """Checks the tasks of one flow."""
+
+    def __init__(self, flow: str, defaults: Mapping[str, Any]) -> None:
+        self.flow = flow
+        self._templates = TaskTemplateCache()
+        self._defaults = dict(defaults)
+        if self._defaults:
+            self.template("", "default", self._defaults)
+
+    def name_of(self, task: Any) -> str:
+        """The name of a task, which is given as a name or a function. Raises InvalidFlow."""
+        if isinstance(task, TaskFunction):
+            return task.name
+        if isinstance(task, str):
+            if task.startswith(RESERVED) and task != VERDICT:
+                refuse(self.flow, task, f"names that begin with {RESERVED!r} are coordq's own")
+            return task
+        given = getattr(task, "__name__", repr(task))
+        raise InvalidFlow(
+            f"flow {self.flow!r}: {given!r:.60} is not a task: give the name of a task, or a "
+            "function made with @agent.task.",
+            flow=self.flow,
+        )
+
+    def check(
+        self,
+        key: str,
+        task: Any,
+        args: Any,
+        options: Mapping[str, Any],
+        *,
+        error_of: Step | None = None,
+        deferred: str | None = None,
+    ) -> CheckedTask:
+        """Check a task. Its arguments may contain steps, which become inputs.
+
+        error_of: the step whose error `Flow.ERROR` stands for. deferred: a parameter that a map
+        fills in later; "*" for all that are missing.
+
+        Raises InvalidFlow, InvalidArguments, InvalidOption, PayloadTooLarge.
+        """
+        name = self.name_of(task)
+        values, inputs = self._split_args(key, args, error_of)
+        if isinstance(task, TaskFunction):
+            name, values, own = task.flow_item(
+                values, deferred=_deferred(task, values, inputs, deferred)
+            )
+            own = {option: value for option, value in own.items() if option not in _IGNORED}
+            options = {**self._defaults, **own, **options}
+        elif self._defaults:
+            options = {**self._defaults, **options}
+        if AmbiguousValue in map(type, values.values()):
+            values, options = split_readings(values, options)
+        template, delay_ms = self.template(key, name, options)
+        return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
+
+    def builtin(
+        self,
+        key: str,
+        name: str,
+        args: Mapping[str, Any],
+        inputs: dict[str, Value],
+        options: Mapping[str, Any],
+    ) -> CheckedTask:
+        """A task that coordq implements itself. Raises InvalidOption, InvalidFlow."""
+        template, delay_ms = self.template(key, name, {**self._defaults, **options})
+        return CheckedTask(name, template, delay_ms, self.dump(name, args, key), inputs)
+
+    def dump(self, name: str, values: Mapping[str, Any], key: str = "") -> bytes:
+        """Arguments as JSON. Raises InvalidArguments, InvalidFlow, PayloadTooLarge."""
+        try:
+            return dump_args(name, values)
+        except InvalidArguments as error:
+            self._refuse_nested_step(key, values)
+            raise error from None
+
+    def template(self, key: str, name: str, options: Mapping[str, Any]) -> tuple[TaskTemplate, int]:
+        """The template for a task, and its delay in ms. Raises InvalidOption, InvalidFlow."""
+        if not options:
+            return self._templates.get_default(name), 0
+        for option in options:
+            if option in _NOT_IN_FLOWS:
+                refuse(
+                    self.flow, key, f"{option}= cannot be used in a flow: {_NOT_IN_FLOWS[option]}"
+                )
+        delay = options.get("delay", 0)
+        if delay:
+            options = {name: value for name, value in options.items() if name != "delay"}
+        return self._templates.get(name, options), math.ceil(to_seconds("delay", delay) * 1000)
+
+    def _split_args(
+        self, key: str, args: Any, error_of: Step | None
+    ) -> tuple[dict[str, Any], dict[str, Value]]:
+        """Split arguments into plain values and inputs from steps."""
+        if args is None:
+            return {}, {}
+        if not isinstance(args, Mapping):
+            refuse(self.flow, key, f"arguments are a mapping by parameter, not {args!r:.60}")
+        values: dict[str, Any] = {}
+        inputs: dict[str, Value] = {}
+        for name, value in args.items():
+            found = self._input(key, name, value, error_of)
+            if found is None:
+                values[name] = [] if isinstance(value, StepGroup) else value
+            else:
+                inputs[name] = found
+        if FROM in values or FROM in inputs:
+            refuse(self.flow, key, f"{FROM!r} is not a parameter: give a step as the argument")
+        return values, inputs
+
+    def _input(self, key: str, name: str, value: Any, error_of: Step | None) -> Value | None:
+        """The input that an argument describes; None for a plain value."""
+        if isinstance(value, list | tuple):
+            return self._input_list(key, name, value)
+        if isinstance(value, StepGroup):
+            return value if value.over is not None or value.awaited_steps else None
+        if isinstance(value, StepFailure):
+            if error_of is None:
+                advice = "use step.error, or in a callback the `cause` of flows.get(ctx.flow_id)"
+                refuse(self.flow, key, f"{name}: Flow.ERROR is for fallbacks: {advice}")
+            return StepResult(error_of, "!", value.path)
+        return _single_input(value)
+
+    def _input_list(
+        self, key: str, name: str, value: list[Any] | tuple[Any, ...]
+    ) -> list[StepResult | FirstResult] | None:
+        found = [_single_input(one) for one in value]
+        steps = [one for one in found if one is not None]
+        if steps and len(steps) < len(found):
+            refuse(self.flow, key, f"{name} mixes steps with plain values: use two parameters")
+        if any(isinstance(one, StepGroup) for one in value):
+            refuse(self.flow, key, f"{name} holds a group inside a list: give the group itself")
+        return steps or None
+
+    def _refuse_nested_step(self, key: str, values: Mapping[str, Any]) -> None:
+        """Raise InvalidFlow if an argument is not JSON because it contains a step."""
+        for name, value in values.items():
+            path = _find_step(value, name, 0)
+            if path:
+                refuse(
+                    self.flow,
+                    key,
+                    f"{path} is a step inside an argument: give it as a parameter of its own, or "
+                    "in a list of steps",
+                )
+
+
+def _deferred(
+    task: TaskFunction[Any, Any], values: Mapping[str, Any], inputs: Any, deferred: str | None
+) -> tuple[str, ...]:
+    """The parameters of a task that are filled in when it runs."""
+    if deferred == "*":
+        task.handler.signature.resolve()
+        return tuple(name for name in task.handler.signature.parameters if name not in values)
+    return (*inputs, deferred) if deferred is not None else tuple(inputs)
+
+
+def _single_input(value: Any) -> StepResult | FirstResult | None:
+    if isinstance(value, Step):
+        return value.result
+    return value if isinstance(value, StepResult | FirstResult) else None
+
+
+def _find_step(value: Any, path: str, depth: int) -> str:
+    """The path of the first step inside a value; "" if there is none."""
+    if isinstance(value, Step | StepResult | FirstResult | StepGroup | StepFailure):
+        return path
+    inside: list[tuple[str, Any]] = []
+    if isinstance(value, Mapping):
+        inside = [(f"{path}.{name}", one) for name, one in value.items()]
+    elif isinstance(value, list | tuple):
+        inside = [(f"{path}[{at}]", one) for at, one in enumerate(value)]
+    if depth == SEARCH_DEPTH:
+        return ""
+    found = (_find_step(one, where, depth + 1) for where, one in inside)
+    return next(filter(None, found), "")

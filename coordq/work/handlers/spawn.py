@@ -1,0 +1,107 @@
+"""Calls that make the child of a running task once, and the digest that recognizes a repeat."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+from pydantic_core import to_json
+
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
+from coordq.work.handlers.durable_context import SpawnRequest
+
+T = TypeVar("T")
+
+
+def as_spawn(
+    call: Call[T], claim_key: str, child: SpawnRequest, task_id: str, *, strict: bool = False
+) -> Call[T]:
+    """Turn a call that enqueues one task, or adds it to a flow, into one that spawns it.
+
+    claim_key: `id|fence` of the parent. strict: another task that holds the child's unique key
+    does not count as the child. The reply also raises InvalidInput (spawn-key-reused), StaleClaim,
+    and TaskCancelled when the parent is being cancelled.
+    """
+    mode = ("d" if child.detached else "a") + ("!" if strict else "")
+    request = f"{claim_key} {task_id} {mode} {spawn_digest(child.task, child.args)} {child.key}"
+    parent = claim_key.partition("|")[0]
+
+    def read(reply: Any) -> T:
+        match reply[0] if call.replicas else reply:
+            case [b"stale"]:
+                raise StaleClaim(f"Task {parent} has lost its claim: nothing was spawned.")
+            case [b"cancelled"]:
+                raise TaskCancelled(f"Task {parent} is cancelled: nothing was spawned.", id=parent)
+            case [b"different", first]:
+                raise key_reused(child, first.decode())
+        return call.read(reply)
+
+    if call.script == "flows/add_tasks":
+        return dataclasses.replace(call, args=(call.args[0], request, *call.args[2:]), read=read)
+    return dataclasses.replace(call, script="tasks/spawn", args=(request, *call.args), read=read)
+
+
+def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[str | None]:
+    """The call on the parent's shard that comes first when the child belongs to another one.
+
+    The reply is None, or the id of a child that an earlier run made on the parent's shard under
+    this key. It raises as that of `as_spawn`.
+    """
+
+    def read(reply: Any) -> str | None:
+        return None if reply[0] == b"elsewhere" else reply[1][1:].decode()
+
+    return as_spawn(Call("", shard_of(claim_key), ("wait",), read), claim_key, child, task_id)
+
+
+def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
+    """Keep up to 500 tasks while the claim's task can run again. False: the claim is lost."""
+    return Call("tasks/retain_awaited_tasks", shard_of(claim_key), (claim_key, *ids), bool)
+
+
+def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
+    """The error for a key that belongs to a child with another name or other arguments."""
+    origin = "" if child.has_key else ", which follows from the order of calls,"
+    return InvalidInput(
+        f"ctx.spawn: the key {child.key!r}{origin} belongs to task {first_id}, which has another "
+        "name or other arguments. Give each child its own key=, and keep values that differ from "
+        "run to run, such as the time, in a checkpoint.",
+        code="spawn-key-reused",
+        key=child.key,
+        id=first_id,
+    )
+
+
+def spawn_digest(task: Any, args: Mapping[str, Any] | None) -> str:
+    """A digest of the child's name and arguments that is the same in every process."""
+    name = task if isinstance(task, str) else getattr(task, "name", None)
+    try:
+        text = _canonical([name, args or {}])
+    except (ValueError, RecursionError):
+        text = b""  # making the task refuses them, and says why
+    return hashlib.blake2b(text, digest_size=12).hexdigest()
+
+
+def _canonical(value: Any) -> bytes:
+    """Like JSON, with keys and the members of sets in sorted order."""
+    if isinstance(value, BaseModel):
+        value = dict(iter(value))
+    elif dataclasses.is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
+    if isinstance(value, set | frozenset):
+        return b"[%b]" % b",".join(sorted(map(_canonical, value)))
+    if isinstance(value, list | tuple):
+        return b"[%b]" % b",".join(map(_canonical, value))
+    if isinstance(value, str):
+        return ascii(str.__str__(value)).encode()
+    if isinstance(value, Iterator):  # reading it would use it up
+        return b"iterator"
+    # the text of an unknown object may hold its address, which differs from run to run
+    return to_json(value, bytes_mode="hex", fallback=lambda other: type(other).__name__)

@@ -1,0 +1,123 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.limits`: how often tasks start, how many run at once, and how much they use."""
+
+from __future__ import annotations
+
+import builtins
+from datetime import timedelta
+from typing import Any
+
+from coordq.base.number_validation import is_number
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import chunks
+from coordq.engine.sync_engine import Engine
+from coordq.errors import InvalidInput, NotFound
+from coordq.work.limits import calls
+from coordq.work.limits.calls import LimitView
+from coordq.work.limits.model import LIMITS_SHARD, PERIOD_MAX_S, encode_limit_name, make_limit
+
+
+class LimitsAPI(APIBase):
+    """The limits of a namespace, by name.
+
+    A task counts against the limits that it names, such as `limits=["openai:gpt-4"]`, and always
+    against `queue:<queue>`, `task:<name>` and `tenant:<tenant>`. A limit without a key, such as
+    `openai` or `queue`, holds for each key separately.
+    """
+
+    def set(self, name: str, /, **options: Any) -> LimitView:
+        """Creates or changes a limit. Tasks that it lets go now start.
+
+        rate: how many tasks may start, such as "100/min" or (100, 60).
+        burst: how many of them may start at once after a pause.
+        window: "bucket" spreads starts evenly, "sliding" never allows more in any such period.
+        concurrency: how many tasks may run at once. Those that run already do not count.
+        on_conflict: what happens at `concurrency`: "queue" (wait), "cancel-oldest",
+            "cancel-newest" or "skip" (cancel the new task).
+        budget: units in a period, such as "50000/day"; see `cost=` and `ctx.spend`.
+
+        Raises InvalidInput (invalid-limit, invalid-name), RedisUnreachable.
+        """
+        made = make_limit(name, **options)
+        for shard in range(self._shards):
+            self._engine.run(calls.set_limit(shard, made, shards=self._shards))
+        self._wake(made.name)
+        return self.get(made.name)
+
+    def _wake(self, name: str) -> None:
+        for shard in range(self._shards):
+            cursor = self._engine.run(calls.release_waiting(shard, name))
+            while cursor != "0":
+                cursor = self._engine.run(calls.release_waiting(shard, name, cursor))
+
+    def get(self, name: str, /) -> LimitView:
+        """Returns a limit, or one key of it, as it is now. Raises NotFound (limit-not-found)."""
+        (view,) = list_limits(self._engine, encode_limit_name(name))
+        if view.limit is None and view.paused_ms == 0 and not view.waiting:
+            raise self._unknown(name)
+        return view
+
+    def _unknown(self, name: str) -> NotFound:
+        views = list_limits(self._engine)
+        names = ", ".join(view.slot for view in views if view.is_exact) or "none yet"
+        return NotFound(
+            f"There is no limit {name!r}; there are: {names[:500]}.",
+            code="limit-not-found",
+            name=name,
+        )
+
+    def list(self) -> builtins.list[LimitView]:
+        """Returns up to 1,000 limits that are set, paused or waited for, by name."""
+        return list_limits(self._engine)
+
+    def delete(self, name: str, /) -> None:
+        """Deletes a limit. Tasks that waited for it start. Raises NotFound (limit-not-found)."""
+        slot = encode_limit_name(name)
+        known = False
+        for shard in range(self._shards):
+            known = self._engine.run(calls.delete_limit(shard, slot)) or known
+        self._wake(slot)
+        if not known:
+            raise self._unknown(name)
+
+    def pause(self, name: str, /, duration: float | timedelta | None = None) -> None:
+        """Starts no task that counts against a limit, for seconds or until `resume`.
+
+        The limit need not exist. Running tasks go on. A longer pause is not shortened.
+        Raises InvalidInput (invalid-limit).
+        """
+        slot, ms = encode_limit_name(name), _ms(duration)
+        for shard in range(self._shards):
+            self._engine.run(calls.pause_limit(shard, slot, ms))
+
+    def resume(self, name: str, /) -> None:
+        """Ends a pause."""
+        slot = encode_limit_name(name)
+        for shard in range(self._shards):
+            self._engine.run(calls.pause_limit(shard, slot, 0))
+        self._wake(slot)
+
+
+def _ms(seconds: Any) -> int | None:
+    if seconds is None:
+        return None
+    length = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+    if not is_number(length, 0, PERIOD_MAX_S) or length == 0:
+        raise InvalidInput(
+            f"A limit cannot be paused for {seconds!r}: give seconds or a timedelta, up to a year; "
+            "without any it is paused until it is resumed.",
+            code="invalid-limit",
+            field="seconds",
+        )
+    return max(1, round(length * 1000))
+
+
+def list_limits(engine: Engine, *slots: str) -> list[LimitView]:
+    """Reads these limits, or all that are set, paused or waited for."""
+    parts = engine.run(calls.get_limits(LIMITS_SHARD, *slots))
+    known = {part.slot for part in parts}
+    for shard in range(1, engine.shards):
+        parts += engine.run(calls.get_limits(shard, *slots))
+    for some in chunks(sorted({part.slot for part in parts} - known)):
+        parts[:0] = engine.run(calls.get_limits(LIMITS_SHARD, *map(encode_limit_name, some)))
+    return calls.merge_limits(parts)

@@ -1,0 +1,364 @@
+"""Named limits on starts per time (rate), running tasks (concurrency) and spending (budget).
+
+lua/lib/limit_state.lua and lua/lib/limit_admission.lua decide when a task may start.
+A task counts against the limits that it names, such as `openai` or `openai:gpt-4`, and against
+`queue:<queue>`, `task:<name>` and `tenant:<tenant>`. A limit that is set without a key applies to
+each key separately, unless another one is set for that key: `openai` applies to every
+`openai:<key>`, and `queue` to every queue.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, fields
+from datetime import timedelta
+from typing import Any, Final
+from urllib.parse import quote
+
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, is_whole
+from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.base.wording import did_you_mean, format_decimal
+from coordq.errors import InvalidInput
+
+LIMITS_SHARD: Final = 0
+"""The shard that keeps the state of limits."""
+ON_CONFLICT: Final = {"queue": "q", "cancel-oldest": "o", "cancel-newest": "n", "skip": "s"}
+WINDOWS: Final = {"bucket": "b", "sliding": "s"}
+IMPLICIT_LIMITS: Final = ("queue", "task", "tenant")
+"""Limits that tasks count against without naming them, each with a key."""
+UNIQUE_KEY_LIMIT: Final = "once"
+"""The limit that holds back tasks with on_duplicate="keep-last"; its key is the unique key. See
+lua/lib/create_tasks.lua."""
+SLIDING_MAX: Final = 10_000
+"""A sliding window stores the time of each start."""
+CANCEL_CONCURRENCY_MAX: Final = 100
+"""To cancel a task, all that hold or want a slot have to be compared."""
+AMOUNT_MAX: Final = 10**9
+KEY_MAX: Final = 200
+LIMITS_MAX: Final = 8
+"""How many one task may name."""
+PERIOD_MIN_S: Final = 0.001
+PERIOD_MAX_S: Final = 366 * 86_400.0
+
+_UNITS: Final = {
+    "s": 1,
+    "sec": 1,
+    "second": 1,
+    "m": 60,
+    "min": 60,
+    "minute": 60,
+    "h": 3600,
+    "hour": 3600,
+    "d": 86_400,
+    "day": 86_400,
+    "week": 604_800,
+}
+_RATE: Final = re.compile(r"([^/]*)/\s*(\d*\.?\d*)\s*([A-Za-z]*)\s*")
+_EXAMPLES: Final = 'such as "100/min", "5/s", "1000/hour" or "30/10s"'
+
+Rate = tuple[float, float]
+"""How many, in how many seconds."""
+
+
+def _check_period(field: str, given: object, shown_value: object) -> float:
+    if isinstance(given, timedelta):
+        given = given.total_seconds()
+    if not is_number(given):
+        raise InvalidInput(
+            f"{field}={shown_value!r}: the period must be seconds or a timedelta.",
+            code="invalid-limit",
+            field=field,
+        )
+    if not PERIOD_MIN_S <= given <= PERIOD_MAX_S:
+        raise InvalidInput(
+            f"{field}={shown_value!r}: the period must lie between a millisecond and a year.",
+            code="invalid-limit",
+            field=field,
+        )
+    return float(given)
+
+
+def read_rate(field: str, given: object) -> Rate:
+    """Read a rate or budget: text such as "100/min", or (amount, seconds).
+
+    Raises InvalidInput (invalid-limit).
+    """
+    if isinstance(given, str):
+        return _read_rate_text(field, given)
+    if isinstance(given, tuple | list) and len(given) == 2:  # noqa: PLR2004 - amount and period
+        return _check_amount(field, given[0], given), _check_period(field, given[1], given)
+    raise InvalidInput(
+        f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).",
+        code="invalid-limit",
+        field=field,
+    )
+
+
+def _read_rate_text(field: str, text: str) -> Rate:
+    match = _RATE.fullmatch(text.strip())
+    if match is None or not (match[2] or match[3]):
+        raise InvalidInput(
+            f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.",
+            code="invalid-limit",
+            field=field,
+        )
+    unit = match[3].lower()
+    unit_s = _UNITS.get(unit) or _UNITS.get(unit.removesuffix("s")) or (0 if unit else 1)
+    if not unit_s:
+        units = ", ".join(word for word in _UNITS if len(word) > 1)
+        raise InvalidInput(
+            f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.",
+            code="invalid-limit",
+            field=field,
+        )
+    try:
+        amount, count = float(match[1]), float(match[2] or 1)
+    except ValueError as error:
+        raise InvalidInput(
+            f"{field}={text!r}: {match[1].strip()!r} is not a number.",
+            code="invalid-limit",
+            field=field,
+        ) from error
+    return _check_amount(field, amount, text), _check_period(field, count * unit_s, text)
+
+
+def _check_amount(field: str, given: object, shown_value: object) -> float:
+    if not is_number(given):
+        raise InvalidInput(
+            f"{field}={shown_value!r}: {given!r} is not a number.",
+            code="invalid-limit",
+            field=field,
+        )
+    if not 0 < given <= AMOUNT_MAX:
+        raise InvalidInput(
+            f"{field}={shown_value!r}: the amount must be above 0 and at most {AMOUNT_MAX:,}.",
+            code="invalid-limit",
+            field=field,
+        )
+    if field == "rate" and given != int(given):
+        raise InvalidInput(
+            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.",
+            code="invalid-limit",
+            field=field,
+        )
+    return float(given)
+
+
+@dataclass(frozen=True, slots=True)
+class Limit(JSONFields):
+    """A limit; at least one of rate, concurrency and budget is set."""
+
+    name: str
+    rate: Rate | None = None
+    """How many tasks may start in how many seconds."""
+    burst: int = 0
+    """How many of them may start at once after a pause; 0: only those that a late claim has missed.
+    Only with a bucket."""
+    window: str = "bucket"
+    """bucket: starts are spread evenly. sliding: they follow each other as fast as possible, but no
+    period of that length has more."""
+    concurrency: int = 0
+    """How many may run at once; 0: any number."""
+    on_conflict: str = "queue"
+    """What happens to a task when that many run: queue, cancel-oldest, cancel-newest or skip."""
+    budget: Rate | None = None
+    """How many units may be spent in how many seconds; periods are counted from 1970, UTC."""
+
+    def __post_init__(self) -> None:
+        _check_limit(self)
+
+    def non_default_settings(self) -> dict[str, Any]:
+        """The settings that differ from their defaults."""
+        given = ((at.name, getattr(self, at.name)) for at in fields(self)[1:])
+        usual = {at.name: at.default for at in fields(self)}
+        return {name: value for name, value in given if value != usual[name]}
+
+    def to_redis(self, shards: int = 1) -> str:
+        """Its value in HASH limits, on each of so many shards."""
+        rate, period_s = self.rate or (0, 0)
+        budget, budget_s = self.budget or (0, 0)
+        parts = (
+            int(rate),
+            round(period_s * 1e6),
+            self.burst,
+            WINDOWS[self.window].upper() if shards > 1 else WINDOWS[self.window],
+            self.concurrency,
+            ON_CONFLICT[self.on_conflict],
+            format_decimal(budget),
+            round(budget_s * 1000),
+            json.dumps(self.non_default_settings(), separators=(",", ":")),
+        )
+        return " ".join(map(str, parts))
+
+    def describe(self) -> str:
+        """A description, such as `100 in 60 s; 4 at once`."""
+        parts = []
+        if self.rate:
+            how = " in any" if self.window == "sliding" else " in"
+            burst = f" (up to {self.burst} at once)" if self.burst > 1 else ""
+            parts.append(f"{self.rate[0]:g}{how} {self.rate[1]:g} s{burst}")
+        if self.concurrency:
+            policy = f", else {self.on_conflict}" if self.on_conflict != "queue" else ""
+            parts.append(f"{self.concurrency} at once{policy}")
+        if self.budget:
+            parts.append(f"{format_decimal(self.budget[0])} units in {self.budget[1]:g} s")
+        return "; ".join(parts)
+
+
+def _check_whole(field: str, value: object, most: int) -> None:
+    if not is_whole(value, 0, most):
+        raise InvalidInput(
+            f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.",
+            code="invalid-limit",
+            field=field,
+        )
+
+
+def _check_choice(field: str, value: object, known: dict[str, str]) -> None:
+    if value not in known:
+        raise InvalidInput(
+            f"{field}={value!r}: use one of {', '.join(known)}.", code="invalid-limit", field=field
+        )
+
+
+def _check_limit(limit: Limit) -> None:
+    _check_choice("window", limit.window, WINDOWS)
+    _check_choice("on_conflict", limit.on_conflict, ON_CONFLICT)
+    _check_whole("burst", limit.burst, AMOUNT_MAX)
+    _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
+    if not (limit.rate or limit.concurrency or limit.budget):
+        raise InvalidInput(
+            f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or budget=; "
+            "delete it with limits.delete.",
+            code="invalid-limit",
+            field="rate",
+        )
+    sliding = limit.window == "sliding"
+    if limit.burst and (sliding or not limit.rate):
+        raise InvalidInput(
+            "burst= needs rate= and window='bucket'.", code="invalid-limit", field="burst"
+        )
+    if sliding and not (limit.rate and limit.rate[0] <= SLIDING_MAX):
+        raise InvalidInput(
+            f"window='sliding' needs a rate of at most {SLIDING_MAX:,}, because it remembers "
+            "each start: use the bucket for more.",
+            code="invalid-limit",
+            field="window",
+        )
+    cancels = limit.on_conflict.startswith("cancel")
+    if limit.on_conflict != "queue" and not limit.concurrency:
+        raise InvalidInput(
+            "on_conflict= needs concurrency=.", code="invalid-limit", field="on_conflict"
+        )
+    if cancels and limit.concurrency > CANCEL_CONCURRENCY_MAX:
+        raise InvalidInput(
+            f"on_conflict={limit.on_conflict!r} needs a concurrency of at most "
+            f"{CANCEL_CONCURRENCY_MAX}.",
+            code="invalid-limit",
+            field="concurrency",
+        )
+
+
+def make_limit(name: object, **given: Any) -> Limit:
+    """Make a limit; for the settings see `Limit`. Rate and budget may be text.
+
+    Raises InvalidInput (invalid-limit, invalid-name).
+    """
+    known = [field.name for field in fields(Limit)][1:]
+    for field in given:
+        if field not in known:
+            hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
+            raise InvalidInput(
+                f"A limit has no setting {field!r}{hint}", code="invalid-limit", field=field
+            )
+    for field in ("rate", "budget"):
+        if given.get(field) is not None:
+            given[field] = read_rate(field, given[field])
+    slot = encode_limit_name(name)
+    if slot.partition(":")[0] == UNIQUE_KEY_LIMIT:
+        raise InvalidInput(
+            f"The name {name!r} is reserved, since coordq's own limit has it: use another one.",
+            code="invalid-limit",
+        )
+    return Limit(slot, **given)
+
+
+def encode_limit_name(text: object) -> str:
+    """Encode `limit` or `limit:key` for Redis.
+
+    Raises InvalidInput (invalid-limit, invalid-name).
+    """
+    if not isinstance(text, str):
+        raise InvalidInput(
+            f"{text!r} is not the name of a limit: use text, `name` or `name:key`.",
+            code="invalid-limit",
+        )
+    name, colon, key = text.partition(":")
+    check_name("limit", name)
+    if not colon:
+        return name
+    try:
+        spelled = quote(key, safe=":.-_~@+=/")
+    except UnicodeEncodeError as error:
+        raise InvalidInput(
+            f"The key of limit {name!r} is not Unicode: {key!r}.", code="invalid-limit"
+        ) from error
+    if not 1 <= len(spelled) <= KEY_MAX:
+        raise InvalidInput(
+            f"The key of limit {name!r} has {len(spelled)} characters as it is stored: "
+            f"use 1 to {KEY_MAX}.",
+            code="invalid-limit",
+        )
+    return f"{name}:{spelled}"
+
+
+def check_limits(limits: object, cost: object) -> None:
+    """Check a task's options `limits` and `cost`.
+
+    Raises InvalidInput (invalid-limit, invalid-name).
+    """
+    if isinstance(limits, str) or not isinstance(limits, tuple | list):
+        raise InvalidInput(
+            f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).',
+            code="invalid-limit",
+        )
+    for limit in limits:
+        name = encode_limit_name(limit).partition(":")[0]
+        if name in (implicit := (*IMPLICIT_LIMITS, UNIQUE_KEY_LIMIT)):
+            raise InvalidInput(
+                f"limits={limit!r}: tasks count against {', '.join(implicit)} without naming them.",
+                code="invalid-limit",
+            )
+    if len(limits) > LIMITS_MAX or len(set(limits)) < len(limits):
+        raise InvalidInput(
+            f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.", code="invalid-limit"
+        )
+    check_units("cost", cost)
+
+
+def check_units(field: str, value: object) -> float:
+    """Return `value` as a number of units. Raises InvalidInput (invalid-limit)."""
+    if not is_number(value, 0, AMOUNT_MAX):
+        raise InvalidInput(
+            f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.",
+            code="invalid-limit",
+            field=field,
+        )
+    return float(value)
+
+
+def read_limit(slot: str, text: bytes | None) -> Limit | None:
+    """Read a value of HASH limits; None when coordq did not write it."""
+    if text is None:
+        return None
+    try:
+        given = read_json(text.split(b" ", 8)[8])
+        for field in ("rate", "budget"):
+            if field in given:
+                given[field] = tuple(check_shape(given[field], [float]))
+        return Limit(slot, **given)
+    except READ_ERRORS:
+        return None

@@ -1,0 +1,1 @@
+"""What workers, supervisors and spawners share as processes: logs, health and shutdown."""

@@ -1,0 +1,64 @@
+"""What a worker or supervisor asks of gossip. Without `--gossip`, the feature is not loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from coordq.base import features
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidOption
+
+if TYPE_CHECKING:
+    from coordq.coordination.gossip.model import GossipEvent
+    from coordq.fleet.supervisor.settings import SupervisorSettings
+    from coordq.work.worker.settings import WorkerSettings
+
+
+@dataclass(frozen=True, slots=True)
+class GossipStatus:
+    """What a process says about itself."""
+
+    cut_off: bool
+    """Whether Redis has not answered it for too long."""
+    load: float | None = None
+    """The share of its slots that are busy."""
+    capabilities: Iterable[str] = ()
+
+
+class ProcessGossip:
+    """The gossip member of a process. This base class stands for a process without one."""
+
+    @property
+    def info(self) -> dict[str, str]:
+        """Its part of the process's info in Redis, by which others find it."""
+        return {}
+
+    def running(self, engine: AsyncEngine) -> AbstractAsyncContextManager[None]:
+        """Is a member within the block."""
+        return nullcontext()
+
+    def publish(self, status: Callable[[], GossipStatus]) -> None:
+        """Keeps the metadata as `status` says, from now on."""
+
+    def events(self, *, from_start: bool) -> list[GossipEvent]:
+        """The events since the last call. from_start: one for each live member instead."""
+        return []
+
+
+def process_gossip(
+    settings: WorkerSettings | SupervisorSettings, *, name: str, kind: str
+) -> ProcessGossip:
+    """Returns the member that the settings ask for. Raises InvalidOption."""
+    if settings.gossip:
+        member: ProcessGossip = features.load_part("process_member")(settings, name=name, kind=kind)
+        return member
+    if settings.gossip_seeds or settings.gossip_advertise:
+        raise InvalidOption(
+            "--gossip-seeds and --gossip-advertise need an address to gossip on: add "
+            "--gossip HOST:PORT.",
+            option="gossip",
+        )
+    return ProcessGossip()

@@ -1,0 +1,176 @@
+"""Logs of a worker or supervisor on stderr: lines of text for people, or JSON objects for programs.
+
+`12:00:01 worker web-3.4711-07af child 0 (pid 4712) serves: echo (1 task) from default`
+
+logging.md says how an application uses the formatters and the filter in its own configuration.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import reprlib
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
+
+from coordq.base.blocking_waits import current_claims
+from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.claim import Claim
+
+Format = Literal["text", "json"]
+FAILURE_LOGGER: Final = "coordq.task"
+"""The name of the logger for failed attempts."""
+_LEVELS: Final = {"WARNING": "warning: ", "ERROR": "error: ", "CRITICAL": "error: "}
+_STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt"))
+_WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", FAILURE_LOGGER})
+"""These name their task themselves: a shared background task inherits the context of any one."""
+
+configured: Final[dict[str, str]] = {}
+"""What `configure` was called with, for the processes of isolated tasks."""
+
+
+def task_fields() -> dict[str, Any]:
+    """`task_id`, `task_name` and `attempt` of the running handler; empty outside a handler.
+
+    In a batch they are those of the first task, and `task_ids` lists all.
+    """
+    claims = current_claims.get()
+    if not claims:
+        return {}
+    fields = claim_fields(claims[0])
+    return fields if len(claims) == 1 else {**fields, "task_ids": [one.id for one in claims]}
+
+
+def claim_fields(claim: Claim) -> dict[str, Any]:
+    """The fields that name a claim in a log record."""
+    return {"task_id": claim.id, "task_name": claim.name, "attempt": claim.attempt}
+
+
+def _task_of(record: logging.LogRecord) -> dict[str, Any]:
+    return {} if record.name in _WORKER_LOGGERS else task_fields()
+
+
+class TaskFilter(logging.Filter):
+    """Adds `task_id`, `task_name` and `attempt` to each record that lacks them; drops none.
+
+    Outside a task they are None. Add it to a logging handler whose format names them.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        for name, value in (_NO_TASK | _task_of(record)).items():
+            vars(record).setdefault(name, value)
+        return True
+
+
+class TextFormatter(logging.Formatter):
+    """Formats a record as one escaped line; a traceback follows on marked lines.
+
+    who, role: the name and the kind of the process; left out without a name.
+    """
+
+    def __init__(self, who: str = "", role: str = "worker") -> None:
+        super().__init__()
+        self._process = f"{role} {who} " if who else ""
+
+    def format(self, record: logging.LogRecord) -> str:
+        moment = time.strftime("%H:%M:%S", time.localtime(record.created))
+        source = "" if record.name.startswith("coordq") else f"[{record.name}] "
+        source += _LEVELS.get(record.levelname, "")
+        if task := _task_of(record):
+            more = f" and {len(task['task_ids']) - 1} more" if "task_ids" in task else ""
+            source += f"task {task['task_id']}{more} ({task['task_name']}): "
+        message = record.getMessage().rstrip("\n")
+        # RQ writes the traceback of a failed job into the message
+        message, heading, frames = message.partition("\nTraceback (most recent call last):\n")
+        parts = [printable(f"{moment} {self._process}{source}{message}", keep="\t")]
+        parts += [printable(heading[1:] + frames, keep="\n\t")] if heading else []
+        parts += (printable(one, keep="\n\t") for one in _stacks(self, record).values())
+        return "\n".join(continued_lines("\n".join(parts)))
+
+
+class JSONFormatter(logging.Formatter):
+    """Formats a record as a JSON object on one line, with its task and the fields of `extra=`.
+
+    who, role: the name and the kind of the process; left out without a name.
+    """
+
+    def __init__(self, who: str = "", role: str = "worker") -> None:
+        super().__init__()
+        self._process = {role: who} if who else {}
+
+    def format(self, record: logging.LogRecord) -> str:
+        entry = {
+            "time": f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}"
+            f".{int(record.msecs):03d}Z",
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            **self._process,
+            **_task_of(record),
+            "message": record.getMessage(),
+            **_stacks(self, record),
+        }
+        for name, given in vars(record).items():
+            if name not in _STANDARD_ATTRIBUTES:
+                value = _json_value(given)
+                if entry.setdefault(str(name), value) != value:
+                    entry[f"extra_{name}"] = value
+        return printable_json(json.dumps(entry, ensure_ascii=False))
+
+
+def _stacks(formatter: logging.Formatter, record: logging.LogRecord) -> dict[str, str]:
+    trace = formatter.formatException(record.exc_info) if record.exc_info else record.exc_text
+    found = {"traceback": trace, "stack": record.stack_info}
+    return {name: text for name, text in found.items() if text}
+
+
+def _json_value(value: Any) -> Any:
+    """A value as JSON has it; text where JSON has no form for it."""
+    try:
+        return json.loads(json.dumps(value, default=str), parse_constant=str)
+    except Exception:  # noqa: BLE001 - a cycle or a broken __str__ must not cost the line
+        return reprlib.repr(value)
+
+
+class _StderrHandler(logging.Handler):
+    """Writes to `stream`, even while a handler redirects sys.stderr; None: to sys.stderr."""
+
+    def __init__(self, formatter: logging.Formatter, stream: TextIO | None) -> None:
+        super().__init__()
+        self._stream = stream
+        self.setFormatter(formatter)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            write_lines(self.format(record).split("\n"), self._stream or sys.stderr)
+        except Exception:  # noqa: BLE001 - as in every logging handler
+            self.handleError(record)
+
+
+def set_last_resort(formatter: logging.Formatter | None = None) -> None:
+    """Escape the warnings of loggers without a handler, which Python would print as they are."""
+    logging.lastResort = _StderrHandler(formatter or TextFormatter(), None)
+    logging.lastResort.setLevel(logging.WARNING)
+
+
+def configure(
+    who: str, *, form: Format, level: str, everything: bool, role: str = "worker"
+) -> None:
+    """Log to stderr under the name `who` from now on.
+
+    everything: also what libraries and handlers log, and Python's warnings, not only coordq's own
+        lines.
+    role: the kind of the process.
+    """
+    configured.update(who=who, form=form, level=level)
+    formatter = JSONFormatter(who, role) if form == "json" else TextFormatter(who, role)
+    logger = logging.getLogger() if everything else logging.getLogger("coordq")
+    logger.handlers[:] = [_StderrHandler(formatter, sys.stderr)]
+    logger.propagate = everything
+    logger.setLevel(level.upper())
+    set_last_resort(formatter)
+    if everything:
+        logging.captureWarnings(capture=True)

@@ -1,0 +1,68 @@
+"""Runs a worker, supervisor or spawner as the main program, also as process 1 of a container.
+
+Process 1 differs in two ways: the kernel drops the signals that it has no handler for, and every
+orphan becomes its child, which stays a zombie until it is reaped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.process import exit_deadline
+
+REAP_EVERY_S: Final = 0.5
+
+awaited_pids: Final[set[int]] = set()
+"""The children whose exit codes are awaited; they are not reaped here."""
+
+
+def run_main(main: Coroutine[Any, Any, int]) -> int:
+    """Run the main coroutine of a process, and return its exit code."""
+    if os.getpid() == 1:
+        # until `main` has connected and handles it; nothing has to be drained before
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+        BackgroundTasks.start_thread(_reap_orphans)
+    try:
+        with main_runner() as runner:
+            return runner.run(main)
+    finally:
+        exit_deadline.cancel()
+
+
+@contextmanager
+def main_runner(
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
+) -> Iterator[asyncio.Runner]:
+    """A runner for the main thread, whose loop may handle signals.
+
+    asyncio closes its wakeup socket for signals before it unregisters it. A signal in between
+    would print a traceback.
+    """
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        try:
+            yield runner
+        finally:
+            signal.set_wakeup_fd(-1)
+
+
+def _reap_orphans() -> None:
+    while True:
+        time.sleep(REAP_EVERY_S)
+        with suppress(ChildProcessError):
+            while (pid := _first_zombie()) and pid not in awaited_pids:
+                os.waitpid(pid, os.WNOHANG)
+
+
+def _first_zombie() -> int:
+    """The pid of a child that has exited, without reaping it; 0 if there is none."""
+    flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
+    found = os.waitid(os.P_ALL, 0, flags) if sys.platform == "linux" else None
+    return found.si_pid if found else 0

@@ -1,0 +1,88 @@
+"""Passes the outbox entries of one shard on to the others. See lua/lib/outbox.lua.
+
+Every worker does so. A relay keeps no state, so any number may work on the same entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.work.process.redis_outages import RefusalBackoff
+from coordq.work.tasks.shards.api import flush_outbox
+from coordq.work.tasks.shards.calls import read_shards
+
+CHECK_S: Final = 2.0
+"""How often a relay looks for entries that another one has left when it died."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+async def flush_outboxes(engine: AsyncEngine, *sources: int) -> int:
+    """Pass on the entries of these shards, by default of all; returns how many there were."""
+    amount = 0
+    for source in sources or range(engine.shards):
+        for target in await _targets(engine, source):
+            amount += await flush_outbox(engine, source, target)
+    return amount
+
+
+async def _targets(engine: AsyncEngine, source: int) -> list[int]:
+    if engine.shards == 1:
+        return []
+    key = keys.outboxes(keys.root(engine.namespace, source))
+    return read_shards(await engine.execute(source, "SMEMBERS", key), engine.shards)
+
+
+class OutboxRelay:
+    """The relay of one shard. A target that is unreachable does not hold up the others."""
+
+    def __init__(self, engine: AsyncEngine, source: int) -> None:
+        self._engine = engine
+        self._source = source
+        self._pending: dict[int, asyncio.Event] = {}
+        self._senders = BackgroundTasks()
+
+    async def run(self) -> None:
+        """Pass entries on as they come, for ever."""
+        engine, refusals, check_at = self._engine, RefusalBackoff(_log), 0.0
+        markers = keys.outbox_markers(keys.root(engine.namespace, self._source))
+        connection = await engine.dedicated(self._source)
+        try:
+            while True:
+                try:
+                    if clock.monotonic() >= check_at:
+                        check_at = clock.monotonic() + CHECK_S
+                        self._wake(await _targets(engine, self._source))
+                    if reply := await connection.block("BZPOPMIN", markers, timeout_s=CHECK_S):
+                        self._wake(read_shards([reply[1]], engine.shards))
+                    refusals.logged = False
+                except CoordqError as error:
+                    await refusals.pause(f"reading the outbox of shard {self._source}", error)
+        finally:
+            await self._senders.close()
+            await connection.close()
+
+    def _wake(self, targets: list[int]) -> None:
+        for target in targets:
+            if target not in self._pending:
+                self._pending[target] = asyncio.Event()
+                self._senders.keep_running(partial(self._send, target))
+            self._pending[target].set()
+
+    async def _send(self, target: int) -> None:
+        pending, refusals = self._pending[target], RefusalBackoff(_log)
+        while await pending.wait():
+            pending.clear()
+            try:
+                await flush_outbox(self._engine, self._source, target, until_empty=True)
+                refusals.logged = False
+            except CoordqError as error:
+                await refusals.pause(f"flushing the outbox for shard {target}", error)

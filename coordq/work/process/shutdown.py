@@ -1,0 +1,79 @@
+"""The stages in which a worker shuts down. They only go forward.
+
+| stage | begins with | children |
+| --- | --- | --- |
+| running | | serve |
+| draining | first TERM or INT, burst done | claim nothing more, finish what runs |
+| stopping | second TERM or INT, or the drain timeout | cancel what runs and give it back |
+| killed | third TERM or INT, QUIT, or a child that does not stop | killed; the parent gives back |
+
+The parent sends heartbeats until the last child has exited, so no lease expires while it drains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final
+
+from coordq.base.durations import format_duration
+from coordq.work.process import exit_deadline
+
+STOP_S: Final = 8.0
+"""How long children may take to give their claims back before they are killed."""
+CLOSE_S: Final = 7.0
+"""How long a process may take for its last calls to Redis, before it exits without them."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ShutdownStage(IntEnum):
+    """The stages of a shutdown."""
+
+    RUNNING = 0
+    DRAINING = 1
+    STOPPING = 2
+    KILLED = 3
+
+
+class Shutdown:
+    """The current stage, and what leads to the next one. on_stage: called with each new stage."""
+
+    def __init__(
+        self, *, drain_timeout_s: float, on_stage: Callable[[ShutdownStage], None]
+    ) -> None:
+        self.stage = ShutdownStage.RUNNING
+        self._on_stage = on_stage
+        self._limits_s = {ShutdownStage.DRAINING: drain_timeout_s, ShutdownStage.STOPPING: STOP_S}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def watch_signals(self) -> None:
+        """Handle TERM, INT and QUIT."""
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, self._on_signal, "TERM")
+        loop.add_signal_handler(signal.SIGINT, self._on_signal, "INT")
+        loop.add_signal_handler(signal.SIGQUIT, self.advance, ShutdownStage.KILLED, "QUIT")
+        for number in (signal.SIGTERM, signal.SIGINT):
+            exit_deadline.set_on_signal(number, sum(self._limits_s.values()) + CLOSE_S)
+        exit_deadline.set_on_signal(signal.SIGQUIT, CLOSE_S)
+
+    def _on_signal(self, name: str) -> None:
+        self.advance(ShutdownStage(min(self.stage + 1, ShutdownStage.KILLED)), name)
+
+    def advance(self, stage: ShutdownStage, reason: str) -> None:
+        """Go on to `stage`; does nothing if the worker is there already, or further."""
+        if stage <= self.stage:
+            return
+        self.stage = stage
+        _log.info("%s: %s", stage.name.lower(), reason)
+        if self._timer is not None:
+            self._timer.cancel()
+        if (limit_s := self._limits_s.get(stage)) is not None:
+            loop = asyncio.get_running_loop()
+            following = ShutdownStage(stage + 1)
+            late = f"not done after {format_duration(limit_s * 1000)}"
+            self._timer = loop.call_later(limit_s, self.advance, following, late)
+        self._on_stage(stage)

@@ -1,0 +1,150 @@
+# Generated from ../operations.py by scripts/generate_sync_client.py: do not edit.
+"""Reads, adds and deletes schedules, for clients and for workers that declare some."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from coordq.base import features
+from coordq.base.names import check_name
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict, InvalidInput, NotFound, UnrecognizedData
+from coordq.work.schedules import calls, occurrences
+from coordq.work.schedules.calls import SchedulePage, ScheduleView
+from coordq.work.schedules.changes import anchor_of, change_call, still_due
+from coordq.work.schedules.model import Schedule
+from coordq.work.tasks.shards.placement import shard_of_schedule
+
+OVERDUE_MS: Final = 10_000
+NO_SUPERVISOR: Final = (
+    "No supervisor is running, so no schedule fires. Start one with `coordq supervisor`."
+)
+
+
+def _read_schedule(engine: Engine, name: str) -> tuple[SchedulePage, ScheduleView | None]:
+    shard = shard_of_schedule(check_name("schedule", name), engine.shards)
+    seen = engine.run(calls.get_schedule(shard, name))
+    return seen, seen.schedules[0] if seen.schedules else None
+
+
+def get(engine: Engine, name: str) -> ScheduleView:
+    """Reads one schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
+    seen, _ = read_existing(engine, name)
+    return (with_warnings(engine, seen))[0]
+
+
+def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
+    """Returns the schedules of a page; active ones that do not fire say so."""
+    if all(view.state != "active" for view in page.schedules):
+        return list(page.schedules)
+    is_served = features.load_operation("has_scheduler")(engine)
+
+    def warning(view: ScheduleView) -> str:
+        if view.state != "active":
+            return ""
+        if not is_served:
+            return NO_SUPERVISOR
+        if page.now_ms - (view.next_ms or 0) < OVERDUE_MS:
+            return ""
+        is_serial = view.schedule.missed == "all" and view.schedule.overlap != "queue"
+        last = view.runs[0] if view.runs else None
+        if is_serial and last and last.state not in {"succeeded", "failed", "cancelled"}:
+            return (
+                f"Schedule {view.name!r} makes up for missed runs one at a time, and waits for "
+                f"the last one. See `coordq why {last.id}`."
+            )
+        return (
+            f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
+            "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
+        )
+
+    return [replace(view, warning=warning(view)) for view in page.schedules]
+
+
+def read_existing(engine: Engine, name: str) -> tuple[SchedulePage, ScheduleView]:
+    """Reads a schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
+    seen, view = _read_schedule(engine, name)
+    if view is None:
+        listed = list_schedules(engine)
+        names = ", ".join(one.name for one in listed[:20]) or "none yet"
+        raise NotFound(
+            f"There is no schedule {name!r}; there are: {names}.",
+            code="schedule-not-found",
+            name=name,
+        )
+    if view.problem:
+        raise UnrecognizedData(
+            f"Schedule {name!r} holds something coordq did not write ({view.problem}). "
+            f"Remove it with `coordq schedule delete {name}`.",
+            name=name,
+        )
+    return seen, view
+
+
+def list_schedules(engine: Engine) -> list[ScheduleView]:
+    """Reads all schedules, by name."""
+    found: list[ScheduleView] = []
+    for shard in range(engine.shards):
+        offset = 0
+        while True:
+            page = engine.run(calls.list_schedules(shard, offset=offset))
+            found += with_warnings(engine, page)
+            offset += len(page.schedules)
+            if len(page.schedules) < calls.PAGE:
+                break
+    return sorted(found, key=lambda view: view.name)
+
+
+def add(engine: Engine, made: Schedule, *, paused: bool, may_replace: bool | None) -> ScheduleView:
+    """Adds a schedule. The same one again changes nothing; another one needs `may_replace`.
+
+    may_replace: None allows it if both are schedules of the same task.
+    Raises Conflict, InvalidInput (invalid-schedule).
+    """
+    shard = shard_of_schedule(made.name, engine.shards)
+    while True:
+        seen, old = _read_schedule(engine, made.name)
+        readable = None if old is None or old.problem else old
+        if readable is not None and readable.schedule.to_text() == made.to_text():
+            return replace((with_warnings(engine, seen))[0], change="unchanged")
+        same_task = readable is not None and readable.schedule.task == made.task
+        if old is not None and not (same_task if may_replace is None else may_replace):
+            raise _taken(made, old)
+        if old is not None and readable is None:
+            engine.run(calls.delete_schedule(shard, made.name))
+        anchor = anchor_of(made, readable, seen.now_ms)
+        next_ms = occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=seen.now_ms)
+        if next_ms is None and not still_due(made, readable, seen.now_ms):
+            raise InvalidInput(
+                f"Schedule {made.name!r} would never run: no slot lies between now and its end.",
+                code="invalid-schedule",
+                field="end",
+            )
+        is_paused = paused or (readable is not None and readable.paused)
+        done = engine.run(change_call(shard, made, readable, now_ms=seen.now_ms, paused=is_paused))
+        if done is not None:
+            view = get(engine, made.name)
+            return replace(view, change="added" if old is None else "replaced")
+
+
+def _taken(made: Schedule, old: ScheduleView) -> Conflict:
+    new, before = made.to_json(), old.schedule.to_json()
+    differs = old.problem or "it differs in " + ", ".join(
+        key.removesuffix("_ms") for key in new if new[key] != before[key]
+    )
+    return Conflict(
+        f"There is a schedule {made.name!r} already, and {differs}. Replace it (replace=True, "
+        "--replace), or choose another name. Nothing was changed.",
+        name=made.name,
+        state=old.state,
+        version=old.version,
+    )
+
+
+def delete_schedule(engine: Engine, name: str) -> None:
+    """Deletes a schedule, also one that cannot be read. Raises NotFound (schedule-not-found)."""
+    _, view = _read_schedule(engine, name)
+    if view is None:
+        read_existing(engine, name)
+    engine.run(calls.delete_schedule(shard_of_schedule(name, engine.shards), name))

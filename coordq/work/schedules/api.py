@@ -1,0 +1,161 @@
+"""`client.schedules`: enqueue tasks at regular times."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import builtins
+import logging
+from collections.abc import Mapping
+from datetime import datetime
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import whole
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import QueueFull
+from coordq.work.schedules import calls, occurrences, operations
+from coordq.work.schedules.calls import ScheduleView
+from coordq.work.schedules.changes import change_call
+from coordq.work.schedules.declared import build_schedule
+from coordq.work.schedules.operations import get, read_existing, with_warnings
+from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
+from coordq.work.tasks.calls.enqueue import EnqueueResult
+from coordq.work.tasks.shards.api import find_room
+from coordq.work.tasks.shards.calls import full_error
+from coordq.work.tasks.shards.placement import shard_of_schedule
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.work.handlers.task_function import TaskFunction
+
+_log = logging.getLogger("coordq.schedules")
+SHOWN_MAX: Final = 10_000
+
+
+class AsyncSchedulesAPI(AsyncAPIBase):
+    """The schedules of a namespace. A supervisor enqueues their tasks."""
+
+    def __init__(self, engine: AsyncEngine, tasks: AsyncTasksAPI) -> None:
+        super().__init__(engine)
+        self._tasks = tasks
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.tasks)
+
+    async def add(
+        self,
+        name: str,
+        task: str | TaskFunction[..., Any],
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        paused: bool = False,
+        replace: bool | None = None,
+        **options: Any,
+    ) -> ScheduleView:
+        """Adds a schedule. Adding the same one again changes nothing.
+
+        Logs a warning if no supervisor runs to fire it.
+
+        task: a name, or a task function, which checks `args` and brings its queue and options.
+        every, cron: when it runs: an interval (seconds, a timedelta or "5m"), or five cron fields.
+        tz: time zone of cron. Default: "UTC".
+        overlap: skip, queue or cancel-oldest, when the last task has not ended.
+        missed: skip, one or all, of the runs that no supervisor was there for. With all
+            they run one after the other, unless overlap is queue.
+        start, end, jitter: when it begins and ends, and a random delay.
+        paused: it waits for `resume`.
+        replace: whether it replaces another schedule of this name, whose history and due runs it
+            keeps. Default: only one of the same task.
+        Other options are those of coordq.TaskOptions, for each task.
+
+        Raises InvalidInput (invalid-schedule) and other InvalidInput, Conflict, RedisFull,
+        RedisUnreachable.
+        """
+        schedule = build_schedule(name, task, args, options)
+        view = await operations.add(self._engine, schedule, paused=paused, may_replace=replace)
+        if view.warning:
+            _log.warning("schedule %s: %s", name, view.warning)
+        return view
+
+    async def list(self) -> builtins.list[ScheduleView]:
+        """Returns all schedules, by name."""
+        return await operations.list_schedules(self._engine)
+
+    async def get(self, name: str) -> ScheduleView:
+        """Returns a schedule and its last runs.
+
+        Raises NotFound (schedule-not-found), UnrecognizedData.
+        """
+        return await get(self._engine, name)
+
+    async def pause(self, name: str) -> ScheduleView:
+        """Enqueues nothing until the schedule is resumed. Raises NotFound (schedule-not-found)."""
+        return await self._pause(name, paused=True)
+
+    async def _pause(self, name: str, *, paused: bool) -> ScheduleView:
+        """Pauses or resumes a schedule. Runs during a pause do not count as missed.
+
+        Raises NotFound (schedule-not-found).
+        """
+        shard = shard_of_schedule(check_name("schedule", name), self._shards)
+        while True:
+            seen, view = await read_existing(self._engine, name)
+            if view.paused == paused:
+                return (await with_warnings(self._engine, seen))[0]
+            done = await self._engine.run(
+                change_call(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
+            )
+            if done is not None:
+                return await get(self._engine, name)
+
+    async def resume(self, name: str) -> ScheduleView:
+        """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""
+        return await self._pause(name, paused=False)
+
+    async def trigger(self, name: str) -> AsyncTaskHandle[Any]:
+        """Enqueues the task now, also of a paused schedule.
+
+        Raises NotFound (schedule-not-found), QueueFull, ReadOnly.
+        """
+        shard = shard_of_schedule(check_name("schedule", name), self._shards)
+        while True:
+            _, view = await read_existing(self._engine, name)
+            try:
+                done = await self._engine.run(calls.run_schedule(view, shard=shard))
+            except QueueFull as error:
+                if self._shards == 1:
+                    raise
+                request = view.schedule.task_request(0, shard=shard)
+                if full := await find_room(self._engine, [request]):
+                    raise full_error(full, request.template.spec.queue) from error
+                continue
+            if done.outcome == "fired":
+                return AsyncTaskHandle(self._tasks, EnqueueResult(done.detail))
+
+    async def delete(self, name: str) -> None:
+        """Deletes a schedule. Tasks that it has enqueued stay.
+
+        Raises NotFound (schedule-not-found).
+        """
+        await operations.delete_schedule(self._engine, name)
+
+    async def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:
+        """Returns the next runs in the schedule's time zone; for a paused one, as if resumed."""
+        whole("n", limit)
+        seen, view = await read_existing(self._engine, name)
+        return _upcoming(view, now_ms=seen.now_ms, amount=limit)
+
+
+def _upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]:
+    """Returns the next runs of a schedule, in its time zone."""
+    due = view.due_ms(now_ms)[:1]
+    rest = occurrences.occurrences_after(view.schedule, anchor_ms=view.anchor_ms, after_ms=now_ms)
+    wanted = min(amount, SHOWN_MAX)
+    found = [*due, *islice(rest, wanted)][:wanted]
+    return [view.schedule.occurrence_time(slot) for slot in found]

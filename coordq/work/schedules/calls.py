@@ -1,0 +1,298 @@
+"""Calls that read, set, delete and run schedules."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Final, NamedTuple
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, read_ms
+from coordq.engine.call import Argument, Call
+from coordq.errors import CoordqError
+from coordq.work.schedules.model import Schedule, read_schedule
+from coordq.work.schedules.occurrences import KeptOccurrences, due_occurrences
+from coordq.work.tasks.calls.enqueue import TaskRequest, queue_full_error
+from coordq.work.tasks.model import BY_LETTER, TaskState
+
+PAGE: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleRun(JSONFields):
+    """A task that a schedule has enqueued."""
+
+    id: str
+    slot_ms: int
+    """The occurrence; 0: it was started by hand."""
+    state: TaskState | None
+    """The state in which it ended; from `get_schedule`, the current one. None: it has not ended."""
+    enqueued_ms: int
+    """When it was enqueued."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleView(JSONFields):
+    """A schedule and its history."""
+
+    JSON_HIDDEN: ClassVar = ("schedule", "version", "anchor_ms", "kept", "paused", "change")
+    JSON_PROPERTIES: ClassVar = ("state",)
+
+    schedule: Schedule
+    version: int = 0
+    """Changes whenever the schedule does."""
+    next_ms: int | None = None
+    """The next occurrence; None: it is paused or over."""
+    anchor_ms: int = 0
+    """What intervals are counted from."""
+    kept: KeptOccurrences | None = None
+    paused: bool = False
+    added_ms: int = 0
+    fired: int = 0
+    """How many tasks it has enqueued."""
+    skipped: int = 0
+    """How many occurrences were skipped, because an earlier run had not ended or the queue was
+    full."""
+    missed_occurrences: int = 0
+    """How many were left out because there was no leader."""
+    last_ms: int | None = None
+    """The last occurrence that was enqueued."""
+    note: str = ""
+    """Which occurrence was skipped last, and why."""
+    runs: tuple[ScheduleRun, ...] = ()
+    """The last twenty, latest first."""
+    problem: str = ""
+    """Why it cannot run: its keys hold something that coordq did not write."""
+    warning: str = ""
+    """Why it is active and does not fire, such as that no supervisor runs; "": all is well."""
+    change: str = ""
+    """What a call did: added, replaced or unchanged; "" if it only read."""
+
+    @property
+    def name(self) -> str:
+        return self.schedule.name
+
+    @property
+    def state(self) -> str:
+        """active, paused, over or unreadable."""
+        if self.problem:
+            return "unreadable"
+        if self.paused:
+            return "paused"
+        return "over" if self.next_ms is None else "active"
+
+    def due_ms(self, now_ms: int) -> list[int]:
+        """The occurrences that are due and have not fired; if paused, those from before."""
+        if self.paused:
+            return list(self.kept.occurrences) if self.kept else []
+        if self.next_ms is None or self.next_ms > now_ms:
+            return []
+        return due_occurrences(
+            self.schedule,
+            anchor_ms=self.anchor_ms,
+            due_ms=self.next_ms,
+            now_ms=now_ms,
+            kept=self.kept,
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """The fields of the schedule and of its history."""
+        return {**self.schedule.to_json(), **JSONFields.to_json(self)}
+
+
+class SchedulePage(NamedTuple):
+    """Some schedules of a shard."""
+
+    now_ms: int
+    """The time, by Redis's clock."""
+    next_ms: int | None
+    """The next occurrence of any schedule that is not due yet."""
+    schedules: tuple[ScheduleView, ...]
+
+
+def get_due_schedules(shard: int, *, offset: int = 0) -> Call[SchedulePage]:
+    """Read a page of the schedules that are due."""
+    return Call("schedules/get", shard, ("due", "", offset, PAGE), _read_page)
+
+
+def list_schedules(shard: int, *, offset: int = 0) -> Call[SchedulePage]:
+    """Read a page of all schedules, soonest first."""
+    return Call("schedules/get", shard, ("all", "", offset, PAGE), _read_page)
+
+
+def get_schedule(shard: int, name: str) -> Call[SchedulePage]:
+    """Read one schedule, with the current states of its runs; found is empty when there is none."""
+    return Call("schedules/get", shard, ("one", name, 0, 1), _read_page)
+
+
+def set_schedule(
+    shard: int,
+    schedule: Schedule,
+    *,
+    expected_version: int,
+    anchor_ms: int,
+    next_ms: int | None,
+    paused: bool,
+    expected_next_ms: int | None = None,
+    kept: KeptOccurrences | None = None,
+) -> Call[int | None]:
+    """Set a schedule if its version (0: there is none) and next occurrence are as expected.
+
+    The reply is its new version; None: another client was faster.
+    """
+    args: tuple[Argument, ...] = (
+        schedule.name,
+        expected_version,
+        schedule.to_text(),
+        anchor_ms,
+        _ms_or_inf(next_ms),
+        int(paused),
+        _ms_or_inf(expected_next_ms),
+        " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
+    )
+    return Call("schedules/set", shard, args, lambda reply: reply[1] if reply[0] == b"ok" else None)
+
+
+def delete_schedule(shard: int, name: str) -> Call[bool]:
+    """Delete a schedule, but not its tasks. The reply is whether there was one."""
+    return Call("schedules/delete", shard, (name,), lambda reply: reply == 1)
+
+
+class FireResult(NamedTuple):
+    """What became of an occurrence."""
+
+    outcome: str
+    """fired, skipped, full or waiting (it stays due), or changed (the schedule has changed since it
+    was read: nothing was done)."""
+    detail: str = ""
+    """The id of the task, or the reason."""
+
+
+def fire_schedule(
+    view: ScheduleView,
+    *,
+    shard: int,
+    epoch: int | None,
+    occurrence_ms: int | None,
+    next_ms: int | None,
+    skipped: int,
+) -> Call[FireResult]:
+    """Enqueue the task of an occurrence that is due; `occurrence_ms=None` skips all that are due.
+
+    skipped: how many missed occurrences are skipped with it. next_ms: the one after it.
+    Raises StaleEpoch, ReadOnly.
+    """
+    shown_ms = view.next_ms or 0 if occurrence_ms is None else occurrence_ms
+    description = view.schedule.format_occurrence(shown_ms)
+    request = (
+        None if occurrence_ms is None else view.schedule.task_request(occurrence_ms, shard=shard)
+    )
+    schedule_args = ("" if epoch is None else epoch, view.name, view.version, view.next_ms or 0)
+    return _fire_call(
+        shard,
+        (*schedule_args, shown_ms, _ms_or_inf(next_ms), description, skipped),
+        view.schedule,
+        request,
+    )
+
+
+def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
+    """Enqueue the task of a schedule now. The reply raises QueueFull, ReadOnly."""
+    request = view.schedule.task_request(0, shard=shard)
+    schedule_args = ("", view.name, view.version, "", 0, "", "by hand", 0)
+    call = _fire_call(shard, schedule_args, view.schedule, request)
+
+    def read(reply: Any) -> FireResult:
+        if reply[0] == b"full":
+            raise queue_full_error(reply)
+        return call.read(reply)
+
+    return Call(call.script, shard, call.args, read)
+
+
+def with_full_queue(call: Call[FireResult]) -> Call[FireResult]:
+    """A call of `fire_schedule` for a caller who knows that no shard has room."""
+    at = 10  # on_full
+    return replace(call, args=(*call.args[:at], f"{call.args[at]!s}-now", *call.args[at + 1 :]))
+
+
+def _fire_call(
+    shard: int, schedule_args: tuple[Argument, ...], schedule: Schedule, request: TaskRequest | None
+) -> Call[FireResult]:
+    args = (
+        *schedule_args,
+        schedule.overlap,
+        schedule.missed,
+        schedule.options.get("on_full", "wait"),
+    )
+    if request is not None:
+        args = (*args, *request.template.group_args, request.mailbox, 1, request.id, request.args)
+    return Call("schedules/fire", shard, args, _read_fire_result)
+
+
+def _read_fire_result(reply: Any) -> FireResult:
+    detail = reply[1].decode(errors="replace") if len(reply) > 1 else ""
+    return FireResult(reply[0].decode(), detail)
+
+
+def _ms_or_inf(ms: int | None) -> int | str:
+    return "inf" if ms is None else ms
+
+
+# -- reading -------------------------------------------------------------------------------------
+
+
+def _read_page(reply: Any) -> SchedulePage:
+    now, next_ms, *schedules = reply
+    return SchedulePage(
+        int(now), _ms(next_ms), tuple(_read_view(*schedule) for schedule in schedules)
+    )
+
+
+def _ms(score: bytes) -> int | None:
+    value = float(score)
+    return int(value) if math.isfinite(value) else None
+
+
+def _read_view(
+    raw_name: bytes, score: bytes, flat_fields: list[bytes], states: bytes
+) -> ScheduleView:
+    name = raw_name.decode(errors="replace")
+    try:
+        fields = {
+            flat_fields[at].decode(): flat_fields[at + 1] for at in range(0, len(flat_fields), 2)
+        }
+        last = read_ms(fields.get("last", 0))
+        kept = [read_ms(word) for word in fields.get("kept", b"").split()]
+        return ScheduleView(
+            schedule=read_schedule(name, fields["what"]),
+            version=int(fields["version"]),
+            next_ms=_ms(score),
+            anchor_ms=read_ms(fields["anchor"]),
+            kept=KeptOccurrences(kept[0], tuple(kept[1:])) if kept else None,
+            paused=fields["paused"] == b"1",
+            added_ms=read_ms(fields["added"]),
+            fired=count_or_zero(fields.get("fired")),
+            skipped=count_or_zero(fields.get("skipped")),
+            missed_occurrences=count_or_zero(fields.get("missed")),
+            last_ms=last or None,
+            note=fields.get("note", b"").partition(b" ")[2].decode(),
+            runs=tuple(_read_runs(fields.get("runs", b"").decode(), states.decode())),
+        )
+    except (*READ_ERRORS, CoordqError) as error:
+        return _unreadable(name, error)
+
+
+def _read_runs(text: str, states: str) -> Iterator[ScheduleRun]:
+    for at, line in enumerate(text.splitlines()):
+        occurrence, task_id, end_state, ms = line.split(" ")
+        letter = states[at] if states and states[at] != "-" else end_state
+        yield ScheduleRun(task_id, read_ms(occurrence), BY_LETTER.get(letter), read_ms(ms))
+
+
+def _unreadable(name: str, error: Exception) -> ScheduleView:
+    return ScheduleView(
+        schedule=Schedule(name=name, task="?", args={}, options={}),
+        problem=f"{type(error).__name__}: {error}",
+    )

@@ -1,0 +1,298 @@
+"""A schedule: a task with its options, and when it is enqueued."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Any, Final
+from zlib import crc32
+
+from coordq.base.durations import parse_duration
+from coordq.base.ids import new_id
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidInput
+from coordq.work.schedules.occurrences import check_cron, time_zone
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.options import DEFAULTS, DURATION_MAX_S, make_template
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.spec import write_spec
+
+OVERLAP: Final = ("skip", "queue", "cancel-oldest")
+MISSED: Final = ("skip", "one", "all")
+SHORTEST_S: Final = 1.0
+_LATEST_TIME_S: Final = 2**33
+_NOT_ALLOWED: Final = {
+    "id": "every run has its own",
+    "at": "the schedule says when; use start=",
+    "delay": "the schedule says when; use start= or jitter=",
+    "unique": 'overlap="skip" keeps runs from piling up',
+    "unique_for": 'overlap="skip" keeps runs from piling up',
+    "on_duplicate": 'overlap="skip" keeps runs from piling up',
+    "force": "while the fleet is read-only, occurrences stay due",
+    "durability": "if a failover loses the run, the occurrence is due again",
+    "on_full_timeout": "while the queue is full, the occurrence stays due",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule(JSONFields):
+    """A schedule; `make_schedule` makes and checks it."""
+
+    name: str
+    task: str
+    args: Mapping[str, Any]
+    options: Mapping[str, Any]
+    """As in coordq.TaskOptions, but as plain JSON: seconds for times, text for the backoff."""
+    every_ms: int = 0
+    """0: `cron` says when."""
+    cron: str = ""
+    tz: str = "UTC"
+    """The time zone of `cron`, and of the times that are shown."""
+    overlap: str = "skip"
+    """While an earlier run has not ended: skip the occurrence, queue it all the same, or
+    cancel-oldest, which cancels that run."""
+    missed: str = "one"
+    """Of the occurrences that were due while there was no leader, enqueue none (skip), the latest
+    (one), or all, at most 1,000."""
+    start_ms: int | None = None
+    """No occurrence before it; intervals are counted from it."""
+    end_ms: int | None = None
+    """No occurrence at or after it."""
+    jitter_ms: int = 0
+    """Longest delay between an occurrence and the start of its run; the delay is computed from name
+    and occurrence."""
+    declared_by: str = ""
+    """The agent whose task declares it with `schedule=`; "": a client has added it."""
+
+    def to_text(self) -> str:
+        """Its value in Redis: JSON with sorted keys, so that equal schedules have equal texts."""
+        fields = {key: value for key, value in self.to_json().items() if key != "name"}
+        if not self.declared_by:
+            del fields["declared_by"]
+        return json.dumps(fields, sort_keys=True, separators=(",", ":"))
+
+    def occurrence_time(self, occurrence_ms: int) -> datetime:
+        """An occurrence as a datetime in the schedule's time zone."""
+        return datetime.fromtimestamp(occurrence_ms / 1000, time_zone(self.tz))
+
+    def format_occurrence(self, occurrence_ms: int) -> str:
+        """An occurrence as text, such as 2026-03-29T09:00:00+02:00."""
+        return self.occurrence_time(occurrence_ms).isoformat(timespec="seconds")
+
+    def task_request(self, occurrence_ms: int, *, shard: int) -> TaskRequest:
+        """The task of one occurrence, ready to be enqueued; 0: it is started by hand."""
+        task_template = make_template(self.task, DEFAULTS.merge(**_options_from_json(self.options)))
+        spec = replace(task_template.spec, schedule=self.name, occurrence_ms=occurrence_ms)
+        delay_ms = 0
+        if self.jitter_ms and occurrence_ms:
+            delay_ms = crc32(f"{self.name}@{occurrence_ms}".encode()) * self.jitter_ms >> 32
+        task_template = replace(
+            task_template,
+            spec=spec,
+            spec_line=write_spec(spec),
+            delay=f"@{occurrence_ms + delay_ms}" if delay_ms else "0",
+        )
+        return TaskRequest(new_id(shard), task_template, dump_args(self.task, self.args))
+
+
+def make_schedule(
+    name: str,
+    task: str,
+    args: Mapping[str, Any] | None = None,
+    *,
+    every: float | str | timedelta | None = None,
+    cron: str | None = None,
+    tz: str = "UTC",
+    overlap: str = "skip",
+    missed: str = "one",
+    start: datetime | float | None = None,
+    end: datetime | float | None = None,
+    jitter: float | str | timedelta = 0,
+    options: Mapping[str, Any] | None = None,
+) -> Schedule:
+    """Make a schedule. Times are seconds, timedeltas or text like "5m"; see also `Schedule`.
+
+    start, end: datetimes, in `tz` if they have no time zone, or seconds since 1970.
+    Raises InvalidInput (invalid-schedule, invalid-name), InvalidOption, InvalidArguments,
+    PayloadTooLarge.
+    """
+    check_name("schedule", name)
+    if (every is None) == (cron is None):
+        raise InvalidInput(
+            "Use either every= or cron= to say when."
+            if every is None
+            else "every= and cron= exclude each other: use one.",
+            code="invalid-schedule",
+            field="every",
+        )
+    if not isinstance(tz, str) or not tz:
+        raise InvalidInput(
+            f"tz={tz!r}: use a name such as 'Europe/Berlin'.", code="invalid-schedule", field="tz"
+        )
+    time_zone(tz)
+    schedule = Schedule(
+        name=name,
+        task=check_name("task", task),
+        args=read_json(dump_args(task, args)),
+        options=_options_to_json(task, dict(options or {})),
+        every_ms=0 if every is None else _to_ms("every", every, least_s=SHORTEST_S),
+        cron="" if cron is None else check_cron(cron),
+        tz=tz,
+        overlap=_check_choice("overlap", overlap, OVERLAP),
+        missed=_check_choice("missed", missed, MISSED),
+        start_ms=_time_to_ms("start", start, tz),
+        end_ms=_time_to_ms("end", end, tz),
+        jitter_ms=_to_ms("jitter", jitter, least_s=0),
+    )
+    _check_schedule(schedule)
+    return schedule
+
+
+def read_schedule(name: str, text: bytes) -> Schedule:
+    """Read what `to_text` wrote. Raises ValueError when coordq did not write it."""
+    unknown = read_json(text)
+    if not isinstance(unknown, dict):
+        raise ValueError("it is not a JSON object")  # noqa: TRY004 - one kind of error is enough
+    fields = {key: unknown.pop(key, None) for key in Schedule.__slots__ if key != "name"}
+    if unknown or None in (fields["task"], fields["every_ms"], fields["jitter_ms"]):
+        raise ValueError(f"it says {', '.join(unknown) or 'too little'}")
+    schedule = make_schedule(
+        name,
+        fields["task"],
+        fields["args"],
+        every=fields["every_ms"] / 1000 or None,
+        cron=fields["cron"] or None,
+        tz=fields["tz"],
+        overlap=fields["overlap"],
+        missed=fields["missed"],
+        start=_to_seconds(fields["start_ms"]),
+        end=_to_seconds(fields["end_ms"]),
+        jitter=fields["jitter_ms"] / 1000,
+        options=fields["options"],
+    )
+    agent = fields["declared_by"]
+    return replace(schedule, declared_by=check_name("agent", agent)) if agent else schedule
+
+
+def inherited_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns those options of a task function that a schedule can have."""
+    return {
+        name: value
+        for name, value in options.items()
+        if name not in _NOT_ALLOWED and (name, value) != ("on_full", "shed")
+    }
+
+
+def _to_seconds(ms: int | None) -> float | None:
+    return None if ms is None else ms / 1000
+
+
+# -- checks --------------------------------------------------------------------------------------
+
+
+def _check_choice(field: str, value: object, allowed: tuple[str, ...]) -> str:
+    if isinstance(value, str) and value in allowed:
+        return value
+    hint = did_you_mean(value, allowed) or "."
+    raise InvalidInput(
+        f"{field}={value!r:.60}: use {', '.join(allowed)}{hint}",
+        code="invalid-schedule",
+        field=field,
+    )
+
+
+def _to_ms(field: str, value: object, *, least_s: float) -> int:
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    elif isinstance(value, str) and (seconds := parse_duration(value)) is not None:
+        value = seconds
+    if not is_number(value):
+        raise InvalidInput(
+            f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.',
+            code="invalid-schedule",
+            field=field,
+        )
+    if not least_s <= value <= DURATION_MAX_S:  # a NaN is not either
+        raise InvalidInput(
+            f"{field}={value!r:.60}: use seconds, from {least_s:g} to {DURATION_MAX_S:.0f} "
+            "(ten years).",
+            code="invalid-schedule",
+            field=field,
+        )
+    return round(value * 1000)
+
+
+def _time_to_ms(field: str, value: object, tz: str) -> int | None:
+    if value is None:
+        return None
+    if isinstance(value, datetime):
+        try:
+            value = (value if value.tzinfo else value.replace(tzinfo=time_zone(tz))).timestamp()
+        except (OverflowError, ValueError):
+            value = -1
+    if not is_number(value, 0, _LATEST_TIME_S):
+        raise InvalidInput(
+            f"{field}={value!r:.60}: use a datetime, or seconds since 1970.",
+            code="invalid-schedule",
+            field=field,
+        )
+    return round(value * 1000)
+
+
+def _check_schedule(schedule: Schedule) -> None:
+    if schedule.end_ms is not None and schedule.end_ms <= (schedule.start_ms or 0):
+        raise InvalidInput("end must be after start.", code="invalid-schedule", field="end")
+    if schedule.every_ms and schedule.jitter_ms >= schedule.every_ms:
+        raise InvalidInput(
+            f"jitter={schedule.jitter_ms / 1000:g} must be less than "
+            f"every={schedule.every_ms / 1000:g}, or runs would overtake each other.",
+            code="invalid-schedule",
+            field="jitter",
+        )
+
+
+def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
+    """The options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
+    for option, reason in _NOT_ALLOWED.items():
+        if option in options:
+            raise InvalidInput(
+                f"The option {option!r} does not belong to a schedule: {reason}.",
+                code="invalid-schedule",
+                field=option,
+            )
+    if options.get("on_full") == "shed":
+        raise InvalidInput(
+            'on_full="shed" does not belong to a schedule: use wait, reject or force.',
+            code="invalid-schedule",
+            field="on_full",
+        )
+    checked = DEFAULTS.merge(**_options_from_json(options))
+    make_template(task, checked)
+    return {name: _value_to_json(getattr(checked, name)) for name in sorted(options)}
+
+
+def _value_to_json(value: Any) -> Any:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, tuple | list | set | frozenset):
+        return sorted(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    return value.encode() if hasattr(value, "encode") and not isinstance(value, str) else value
+
+
+def _options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options as coordq.TaskOptions takes them."""
+    converted = dict(options)
+    if isinstance(converted.get("backoff"), str):
+        from coordq.work.tasks.backoff import Backoff
+
+        converted["backoff"] = Backoff.decode(converted["backoff"])
+    if isinstance(converted.get("capabilities"), list):
+        converted["capabilities"] = tuple(converted["capabilities"])
+    return converted

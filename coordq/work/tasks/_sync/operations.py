@@ -1,0 +1,98 @@
+# Generated from ../operations.py by scripts/generate_sync_client.py: do not edit.
+"""Enqueues a task, waiting for room if need be, and lists tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.number_validation import whole
+from coordq.engine import keys
+from coordq.engine.call import BLOCK_S, PAGE, Call, blocking
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks import arguments
+from coordq.work.tasks.calls import enqueue as enqueue_calls
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.shards._sync import api
+
+MakeCall = Callable[..., Call[EnqueueResult]]
+"""Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
+LIST_ORDER: Final = (
+    TaskState.RUNNING,
+    TaskState.SUSPENDED,
+    TaskState.READY,
+    TaskState.SCHEDULED,
+    TaskState.WAITING,
+    TaskState.FAILED,
+    TaskState.SUCCEEDED,
+    TaskState.CANCELLED,
+)
+
+
+# -- enqueue -----------------------------------------------------------------------------------
+
+
+def wait_for_room(
+    engine: Engine, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+) -> EnqueueResult:
+    """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
+    if engine.shards > 1:
+        return api.enqueue_one(engine, request, make_call)
+    deadline = monotonic() + request.template.on_full_timeout_s
+    shard = shard_of(request.id)
+    space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)
+    with waiting(request.template.spec.queue):
+        while True:
+            left = deadline - monotonic()
+            if left <= 0:
+                return engine.run(make_call(request, on_full="reject"))
+            block = min(left, BLOCK_S)
+            engine.execute(shard, "BLPOP", space, blocking(block), timeout_s=block)
+            result = engine.run(make_call(request))
+            if not result.no_room:
+                return result
+
+
+def enqueue(
+    engine: Engine, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+) -> EnqueueResult:
+    """Enqueues one task. Raises QueueFull, DuplicateTask."""
+    result = engine.run(make_call(request))
+    if result.no_room:
+        result = wait_for_room(engine, request, make_call)
+    enqueue_calls.check_duplicate(request, result)
+    return result
+
+
+# -- look --------------------------------------------------------------------------------------
+
+
+def list_tasks(
+    engine: Engine, *, state: TaskState | None, queue: str, name: str, limit: int
+) -> list[Task]:
+    """Reads up to `limit` tasks, state by state.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
+    whole("limit", limit)
+    queue, name = arguments.wanted("queue", queue), arguments.wanted("task", name)
+    found: list[Task] = []
+    for wanted in LIST_ORDER if state is None else (state,):
+        for shard in range(engine.shards):
+            offset = 0
+            while len(found) < limit:
+                page = engine.run(
+                    queries.list_tasks(
+                        shard, wanted, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
+                    )
+                )
+                found += [task for task in page.tasks if not name or task.name == name]
+                offset += page.scanned
+                if page.scanned == 0:
+                    break
+    return found[:limit]

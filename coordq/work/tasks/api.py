@@ -1,0 +1,487 @@
+"""`client.tasks`: enqueue tasks, wait for results, look at tasks and change them."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
+from uuid import uuid4
+
+from coordq.base import features
+from coordq.base.blocking_waits import check_may_wait
+from coordq.base.ids import new_id, shard_of
+from coordq.base.number_validation import whole
+from coordq.engine import keys
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_batcher import AsyncBatcher
+from coordq.engine.async_concurrency import per_loop
+from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
+from coordq.work.tasks import arguments
+from coordq.work.tasks.calls import approvals_and_signals as waits
+from coordq.work.tasks.calls import claim, enqueue, queries
+from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.dead_letters import calls as dead_letter_calls
+from coordq.work.tasks.dead_letters.api import requeue_and_warn
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.operations import list_tasks, wait_for_room
+from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
+from coordq.work.tasks.results.completion import TASKS, result_of
+from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
+from coordq.work.tasks.shards.api import enqueue_rest, flush_outboxes
+from coordq.work.tasks.task_builder import (
+    EnqueueCalls,
+    Item,
+    TaskBuilder,
+    batch_calls,
+    split_into_batches,
+)
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.work.claims.api import AsyncClaimedTask
+
+R = TypeVar("R")
+CLAIM_LEASE_S: Final = 60.0
+CANCEL_PAGES_MAX: Final = 1000
+
+
+class AsyncTaskHandle(Generic[R]):
+    """A task that was enqueued."""
+
+    __slots__ = ("_tasks", "created", "id")
+
+    def __init__(self, tasks: AsyncTasksAPI, enqueued: EnqueueResult) -> None:
+        self._tasks = tasks
+        self.id = enqueued.id
+        self.created = enqueued.created
+        """False when another task held the unique key: then this is that task's handle."""
+
+    async def result(self, timeout: float | None = None) -> R:
+        """Waits for the result, up to `timeout` seconds. None: without limit.
+
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
+        """
+        return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
+
+    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
+        """Yields the task after each change until the end, as `client.tasks.follow` does."""
+        return self._tasks.follow(self.id, timeout=timeout)
+
+    async def get(self) -> Task:
+        """Returns the task as it is now. Raises TaskNotFound."""
+        return await self._tasks.get(self.id)
+
+    async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
+        """Cancels the task, or asks its worker to stop it."""
+        return await self._tasks.cancel(self.id, reason=reason)
+
+    def __repr__(self) -> str:
+        return f"AsyncTaskHandle({self.id!r})"
+
+
+class AsyncTasksAPI(AsyncAPIBase):
+    """The tasks of a namespace."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        engine = client.engine
+        super().__init__(engine)
+        self._client = client
+        self._builder = TaskBuilder(engine.shards)
+        self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
+        self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
+        self._poller = AsyncTaskPoller(engine, TASKS)
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
+
+    # -- enqueue -------------------------------------------------------------------------------
+
+    async def enqueue(
+        self, name: str, args: Mapping[str, Any] | None = None, /, **options: Any
+    ) -> AsyncTaskHandle[Any]:
+        """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
+
+        depends_on: ids or handles of tasks that must succeed first. When one of them fails or is
+            cancelled, this task is cancelled. To pass results on, use `client.flows`.
+
+        Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
+        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
+        """
+        if "depends_on" in options:
+            return AsyncTaskHandle(self, *await self._enqueue_after([(name, args)], options))
+        return AsyncTaskHandle(self, await self._enqueue(self._builder.build(name, args, options)))
+
+    async def _enqueue_after(
+        self, items: Iterable[Item], options: Mapping[str, Any]
+    ) -> builtins.list[EnqueueResult]:
+        results: builtins.list[EnqueueResult] = await features.load_operation_async(
+            "enqueue_after"
+        )(self._engine, self._builder, items, options)
+        enqueue.check_replicated(results)
+        return results
+
+    async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        result = await self._batcher.get().add(request)
+        if result.no_room:
+            result = await self._enqueue_when_room(request)
+        enqueue.check_duplicate(request, result)
+        enqueue.check_replicated([result])
+        return result
+
+    async def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
+        """Enqueues a task that found its queue full: waits for room, or raises QueueFull.
+
+        A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
+        """
+        if self._shards > 1 or request.template.on_full != "reject":
+            return await wait_for_room(self._engine, request)
+        return await self._engine.run(enqueue.enqueue(request, on_full="reject"))
+
+    async def enqueue_many(
+        self, items: Iterable[Item], /, **options: Any
+    ) -> builtins.list[AsyncTaskHandle[Any]]:
+        """Enqueues `(name, args)` or `(name, args, options)` items, up to 500 in a call.
+
+        Returns the handles in order. With on_full="reject" each call is all or nothing. Raises the
+        errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
+        confirmed. `depends_on` holds for all items.
+        """
+        if "depends_on" in options:
+            results = await self._enqueue_after(items, options)
+        else:
+            requests = self._builder.build_many(items, options)
+            batches = split_into_batches(requests, self._shards)
+            replies = await self._engine.run_many(batch_calls(requests, batches))
+            results = await self._collect_results(requests, batches, replies)
+            enqueue.check_replicated(results)
+        return [AsyncTaskHandle(self, one) for one in results]
+
+    async def _collect_results(
+        self,
+        requests: Sequence[TaskRequest],
+        batches: Sequence[tuple[str, builtins.list[int]]],
+        replies: Sequence[builtins.list[EnqueueResult]],
+    ) -> builtins.list[EnqueueResult]:
+        """Returns the results in the order of the requests. Tasks that found no room wait for it.
+
+        Raises QueueFull, DuplicateTask.
+        """
+        results: dict[int, EnqueueResult] = {}
+        for (_, places), first_reply in zip(batches, replies, strict=True):
+            reply = first_reply
+            if self._shards > 1:
+                batch = [requests[at] for at in places]
+                reply = await enqueue_rest(self._engine, batch, reply)
+            for at, result in zip(places, reply, strict=True):
+                done = result
+                if not result.created:
+                    if result.no_room:
+                        done = await wait_for_room(self._engine, requests[at])
+                    enqueue.check_duplicate(requests[at], done)
+                results[at] = done
+        return [results[at] for at in range(len(requests))]
+
+    # -- wait ----------------------------------------------------------------------------------
+
+    async def run(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        wait_timeout: float | None = None,
+        **options: Any,
+    ) -> Any:
+        """Enqueues a task and returns its result. Options are those of `enqueue`.
+
+        wait_timeout: seconds to wait for the result. None: without limit.
+
+        Raises the errors of `enqueue` and `result`.
+        """
+        limit = arguments.timeout("wait_timeout", wait_timeout)
+        check_may_wait(self._namespace, "task", repr(name))
+        if "depends_on" in options or name in features.RESULT_READERS:
+            handle = await self.enqueue(name, args, **options)
+            return await handle.result(limit)
+        mailbox = self._completions.get().mailbox
+        request = self._builder.build(name, args, options, mailbox=mailbox)
+        with self._completions.get().expect(request.id) as wait:
+            enqueued = await self._enqueue(request)
+            if enqueued.created and enqueued.id == request.id:
+                return result_of(await wait(limit))
+        return await self.result(enqueued.id, timeout=limit)
+
+    async def result(self, task_id: str, *, timeout: float | None = None) -> Any:
+        """Waits for the result of a task, up to `timeout` seconds. None: without limit.
+
+        The result of a task that asks for a verdict is that of `client.verdicts.get`.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
+        """
+        task = await self._wait(task_id, timeout)
+        result = result_of(task)
+        if reader := features.RESULT_READERS.get(task.name):
+            return await getattr(self._client, reader).get(task_id)
+        return result
+
+    async def _wait(self, task_id: str, timeout: float | None) -> Task:
+        queries.check_task_id(task_id)
+        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+
+    # -- look ----------------------------------------------------------------------------------
+
+    async def get(self, task_id: str) -> Task:
+        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
+        return (await self._engine.run(get_task(task_id))).task
+
+    async def why(self, task_id: str) -> str:
+        """Explains in a sentence why a task, a flow or an RQ job is not running.
+
+        Raises TaskNotFound.
+        """
+        knows_rq = features.is_present(features.PARTS["explain_task_or_job"])
+        explain = features.load_operation_async(
+            "explain_task_or_job" if knows_rq else "explain_task"
+        )
+        sentence: str = await explain(self._engine, task_id)
+        return sentence
+
+    async def list(
+        self,
+        *,
+        state: TaskState | str | None = None,
+        queue: str = "",
+        name: str = "",
+        limit: int = 100,
+    ) -> builtins.list[Task]:
+        """Returns up to `limit` tasks, optionally of one state, queue or name.
+
+        They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
+        have ended recently.
+        """
+        wanted = arguments.state(state)
+        return await list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
+
+    async def logs(self, task_id: str) -> builtins.list[str]:
+        """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
+        shard = shard_of(queries.check_task_id(task_id))
+        key = keys.log(keys.root(self._namespace, shard), task_id)
+        lines: list[bytes] = await self._engine.execute(shard, "LRANGE", key, 0, -1)
+        return [line.decode(errors="replace") for line in lines]
+
+    async def progress(self, task_id: str) -> dict[str, Any] | None:
+        """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
+        return (await self.get(task_id)).progress
+
+    def follow(self, task_id: str, *, timeout: float | None = None) -> AsyncIterator[Task]:
+        """Yields a task now, and whenever its state, attempt or progress has changed.
+
+        The last one has ended, and has its `result` or `error`. All tasks that a client follows are
+        read together, on one connection per shard, up to five times a second; what happens between
+        two reads is skipped. Large arguments and the position in the queue are not read.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        CoordqError (blocking-wait).
+        """
+        queries.check_task_id(task_id)
+        return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
+
+    # -- change --------------------------------------------------------------------------------
+
+    async def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
+        """Cancels a waiting task, or asks the worker of a running one to stop it.
+
+        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+        Raises TaskNotFound.
+        """
+        queries.check_task_id(task_id)
+        reason = arguments.reason(reason)
+        first = await self._engine.run(cancel_first_page(task_id, reason=reason))
+        cancellation, more = first
+        for _ in range(CANCEL_PAGES_MAX if more else 0):
+            page = await self._engine.run(promote_due(shard_of(task_id)))
+            if page.due_in_ms != 0:
+                break
+        if self._shards > 1:
+            with suppress(RedisUnreachable):
+                await flush_outboxes(self._engine, shard_of(task_id))
+        return cancellation
+
+    async def retry(self, task_id: str) -> Task:
+        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
+
+        A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+        """
+        queries.check_task_id(task_id)
+        (answer,) = await requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
+        if answer in {"missing", "foreign"}:
+            with suppress(FlowNotFound):
+                flow = await features.load_operation_async("get_flow_view")(
+                    self._engine, task_id, steps=False
+                )
+                raise TaskNotFound(
+                    f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
+                    id=task_id,
+                    flow=flow.name,
+                )
+            raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+        if answer != "ok":
+            raise Conflict(
+                f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
+                "retried.",
+                id=task_id,
+                state=answer,
+            )
+        return (await self._engine.run(get_task(task_id))).task
+
+    @overload
+    async def claim(
+        self, task_id: str, *, expected_version: int | None = None, me: str
+    ) -> Claim: ...
+
+    @overload
+    async def claim(
+        self,
+        *,
+        me: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> AsyncClaimedTask | None: ...
+
+    async def claim(
+        self,
+        task_id: str | EllipsisType = ...,
+        *,
+        expected_version: int | None = None,
+        me: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> Claim | AsyncClaimedTask | None:
+        """Claims one task, which the caller then runs itself, without a worker.
+
+        Without `task_id` it returns the most urgent task that fits, or None if none may start.
+        me: the name of the agent, by which its statistics are kept.
+        role, capabilities: what the agent has. A task fits if it requires nothing else.
+        names: only tasks of these names. Without them, an agent with a role or capabilities takes
+        only tasks that require some of these; one with neither takes any task of its queues.
+        queues: the first ones are preferred. Default: the queue "default".
+        lease: seconds without a beat after which the task is back, from 0.1 to 12 hours.
+        wait: seconds to wait for a task. None: without limit.
+
+        With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
+        expected_version: the version that the caller saw; another one is a Conflict.
+
+        Raises InvalidInput (invalid-name), InvalidOption, InvalidOption (invalid-time); with
+        `task_id` Conflict, TaskNotFound.
+        """
+        if isinstance(task_id, EllipsisType):
+            if expected_version is not None:
+                raise InvalidOption("expected_version needs a task_id.", option="expected_version")
+            fit = {"role": role, "capabilities": capabilities, "names": names, "queues": queues}
+            claimed: AsyncClaimedTask | None = await features.load_operation_async("claim_task")(
+                self._client, me, wait, lease=lease, **fit
+            )
+            return claimed
+        if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
+            raise InvalidOption(
+                "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
+            )
+        queries.check_task_id(task_id)
+        version = -1 if expected_version is None else whole("expected_version", expected_version)
+        arguments.claimant(me)
+        return await self._engine.run(
+            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
+        )
+
+    async def claimed(self, token: str) -> AsyncClaimedTask:
+        """Returns a task that was claimed before, also by another process, and renews its lease.
+
+        token: that of a claimed task, or the `key` of a claim by id.
+
+        Raises InvalidOption, StaleClaim.
+        """
+        resume = features.load_operation_async("resume_claim")
+        claimed: AsyncClaimedTask = await resume(self._client, token)
+        return claimed
+
+    # -- approvals and signals -----------------------------------------------------------------
+
+    async def approve(
+        self,
+        task_id: str,
+        step: str = "",
+        *,
+        by: str = "",
+        note: str = "",
+        value: Any = None,
+        key: str = "",
+    ) -> None:
+        """Approves what a task waits for, so that it goes on.
+
+        task_id: the task; or a flow, whose step is named by `step`.
+        value: what the task receives.
+        key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
+            Default: the one that it waits for now.
+
+        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
+        """
+        await features.load_operation_async("answer_approval")(
+            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
+        )
+
+    async def reject(
+        self, task_id: str, step: str = "", *, by: str = "", note: str = "", key: str = ""
+    ) -> None:
+        """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
+
+        Arguments and errors are those of `approve`.
+        """
+        await features.load_operation_async("answer_approval")(
+            self._engine, task_id, step, approved=False, by=by, note=note, key=key
+        )
+
+    async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
+        """Sends a signal to all tasks that wait for it. Returns their number.
+
+        value: JSON that the tasks receive.
+        ttl: seconds for which it is kept for later waits. Kept signals are a queue: each task
+            receives each of them once, oldest first.
+
+        Raises Conflict when 1,000 signals of that name are kept already.
+        """
+        nonce, woken = new_id(), 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                reply = await self._engine.run(
+                    waits.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                )
+                woken, more = woken + reply.woken, reply.more
+        return woken
+
+    async def close(self) -> None:
+        """Sends what is pending, and stops waiting for results."""
+        await self._batcher.close()
+        await self._completions.close()

@@ -1,0 +1,1 @@
+"""Compares the records of tasks with indexes and counters, and repairs differences."""

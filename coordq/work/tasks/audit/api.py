@@ -1,0 +1,464 @@
+"""Audits a shard: compares its tasks with indexes and counters, and repairs what is wrong.
+
+    records   each task is compared with the indexes that must name it, and with its ready list
+    indexes   each entry is compared with its task: leases, due times, dead letters, cancels
+    counters  small queues are counted in one call, large ones in pages while nothing changes
+
+The leading supervisor runs the same operation slowly.
+
+Finds tasks that wait for nothing, in two passes over the dependencies of a shard.
+
+The first pass is part of the audit. It finds suspects: waiting tasks without an unfinished
+predecessor. There are hardly ever any; only then a second pass collects all predecessors of just
+these, for the Lua script `tasks/repair_inconsistency` to check in one step.
+"""
+
+from __future__ import annotations
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call, chunks
+from coordq.work.tasks.audit import calls
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+from coordq.work.tasks.audit.calls import (
+    AuditReport,
+    DependencyEdges,
+    ExpectedEntries,
+    PagedCount,
+    Suspect,
+    WaitGraphScan,
+    children_in,
+    may_notify_children,
+    sort_keys,
+    state_and_version,
+)
+
+T = TypeVar("T")
+PAGE: Final = 500
+READY_MAX: Final = 100_000
+"""Ready tasks kept in memory until the ready lists are read: about 12 MB."""
+LIST_PAGE: Final = 1000
+SLOW_PAGE: Final = 10
+"""Suspects in a call whose ready list must be read."""
+TRIES: Final = 2
+"""How often a large queue is counted when it changes meanwhile."""
+
+
+class Audit:
+    """One audit of one shard. `report` grows while it runs.
+
+    Args:
+        engine: The namespace.
+        shard: The shard to audit.
+        dry_run: Reports what is wrong and changes nothing.
+        epoch: The epoch of the leader that audits, if a leader does.
+        after_step: Is called with the report after each call to Redis, and may pause the audit.
+
+    """
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        shard: int = 0,
+        *,
+        dry_run: bool = False,
+        epoch: int | None = None,
+        after_step: Callable[[AuditReport], Awaitable[object]] | None = None,
+    ) -> None:
+        self._engine = engine
+        self._after_step = after_step
+        self.shard = shard
+        self.root = keys.root(engine.namespace, shard)
+        self.dry_run = dry_run
+        self.epoch = epoch
+        self.report = AuditReport()
+
+    async def run(self) -> AuditReport:
+        """Audits everything once. Raises StaleEpoch when another leader has taken over."""
+        listed: list[bytes] = await self._command("SMEMBERS", keys.queues(self.root))
+        queues = {name.decode(errors="replace") for name in listed}
+        dependencies = DependencyAudit(self.root, self._command)
+        await self._repair(await dependencies.begin())
+        await self._check_keys(queues, dependencies)
+        await self._check_indexes()
+        known = {finding.subject for finding in self.report.findings}
+        orphans = await dependencies.suspects()
+        await self._repair([one for one in orphans if one[1].split(" ")[0] not in known])
+        await self._recount_queues(sorted(queues))
+        return self.report
+
+    async def _command(self, *words: str | int) -> Any:
+        return await self._step(self._engine.execute(self.shard, *words))
+
+    async def _call(self, call: Call[T]) -> T:
+        return await self._step(self._engine.run(call))
+
+    async def _step(self, pending: Awaitable[T]) -> T:
+        reply = await pending
+        if self._after_step is not None:
+            await self._after_step(self.report)
+        return reply
+
+    async def _repair(self, suspects: Sequence[Suspect], *, size: int = PAGE) -> None:
+        """Lets a Lua script check suspects again, and repair them."""
+        self.report.suspects += len(suspects)
+        for some in chunks(suspects, size):
+            found = await self._call(
+                calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+            )
+            self.report.findings += found
+
+    async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
+        if not ids:
+            return []
+        return await self._command("MGET", *(keys.task(self.root, one) for one in ids))  # type: ignore[no-any-return]
+
+    # -- records -------------------------------------------------------------------------------
+
+    async def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> None:
+        """Reads all keys of the shard. Adds the queues that it meets to `queues`."""
+        members = await self._command("SMEMBERS", keys.routes(self.root))
+        routes = frozenset(member.decode(errors="replace") for member in members)
+        ready: dict[str, str] = {}
+        cursor = "0"
+        while True:
+            words = ("SCAN", cursor, "MATCH", f"{self.root}*", "COUNT", PAGE)
+            after, names = await self._command(*words)
+            page = calls.sort_keys(self.root, names)
+            unlisted = [name for name in page.indexes.pop("queue", ()) if name not in queues]
+            queues.update(unlisted)
+            await self._repair([("queue", name) for name in unlisted])
+            await self._check_other_keys(page.indexes)
+            await self._repair(await dependencies.lists(page.indexes.get("children", ())))
+            for ids in chunks(page.tasks):
+                records = await self._records(ids)
+                dependencies.read(ids, records)
+                expected = calls.read_records(self.root, ids, records, routes=routes)
+                self.report.tasks += len(ids)
+                ready |= expected.ready
+                await self._check_records(expected)
+            cursor = after.decode()
+            if cursor == "0" or len(ready) >= READY_MAX:
+                await self._check_ready_lists(ready)
+                ready = {}
+            if cursor == "0":
+                return
+
+    async def _check_records(self, expected: ExpectedEntries) -> None:
+        """Compares a page of records with the indexes."""
+        suspects = expected.suspects
+        for key, members in (
+            (keys.lease(self.root), expected.leased),
+            (keys.due(self.root), expected.due),
+            (keys.dead(self.root), expected.dead),
+        ):
+            if members:
+                scores = await self._command("ZMSCORE", key, *members)
+                suspects += calls.missing_entries(members, scores)
+        if expected.cancels:
+            known = await self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
+            suspects += calls.missing_entries(expected.cancels, known)
+        if expected.payloads:
+            present = (keys.payload(self.root, one) for one in expected.payloads)
+            if await self._command("EXISTS", *present) < len(expected.payloads):
+                suspects += [("task", one) for one in expected.payloads]
+        if expected.fences:
+            last = await self._command("GET", keys.fence(self.root))
+            suspects += calls.fences_ahead(expected.fences, last)
+        await self._repair(suspects)
+
+    async def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
+        """Checks the keys of a page that are no tasks."""
+        for kind in ("line", "slot", "park"):
+            await self._repair([(kind, rest) for rest in indexes.get(kind, ())])
+        await self._check_flows(indexes.get("flow", ()))
+        for kind in ("payload", "saved", "need", "spawned", "needs"):
+            for ids in chunks(indexes.get(kind, ())):
+                present = await self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
+                if present < len(ids):
+                    await self._repair([(kind, one) for one in ids])
+        for name in indexes.get("listening", ()):
+            await self._check_listeners(name)
+        for digests in chunks(indexes.get("unique", ())):
+            names = (keys.unique(self.root, digest) for digest in digests)
+            holders = await self._command("MGET", *names)
+            records = await self._records(
+                [(one or b"-").decode(errors="replace") for one in holders]
+            )
+            await self._repair(calls.ended_holders(digests, records))
+
+    async def _check_listeners(self, name: str) -> None:
+        """Checks whether tasks that are listed for a signal wait for it."""
+        cursor = "0"
+        while True:
+            words = ("ZSCAN", keys.signal_waiters(self.root, name), cursor, "COUNT", PAGE)
+            after, flat = await self._command(*words)
+            who = [one.decode(errors="replace") for one in flat[::2]]
+            await self._repair([("listening", f"{one} {name}") for one in who])
+            cursor = after.decode()
+            if cursor == "0":
+                return
+
+    async def _check_ready_lists(self, ready: dict[str, str]) -> None:
+        """Finds ready tasks in no ready list.
+
+        It reads from the end, because claims take from the start.
+        """
+        unseen = set(ready)
+        for key in sorted(set(ready.values())):
+            last = -1
+            while True:
+                words = ("LRANGE", key, last - LIST_PAGE + 1, last)
+                entries = await self._command(*words)
+                unseen.difference_update(entry[:22].decode(errors="replace") for entry in entries)
+                if len(entries) < LIST_PAGE or not unseen:
+                    break
+                last -= LIST_PAGE
+        await self._repair([("standing", one) for one in sorted(unseen)], size=SLOW_PAGE)
+
+    # -- indexes -------------------------------------------------------------------------------
+
+    async def _check_indexes(self) -> None:
+        """Compares each entry of the indexes with its task."""
+        for kind, key in (
+            ("lease", keys.lease(self.root)),
+            ("due", keys.due(self.root)),
+            ("dead", keys.dead(self.root)),
+            ("waiting", keys.waiting(self.root)),
+            ("cancel", keys.cancels(self.root)),
+        ):
+            scan = "SSCAN" if kind == "cancel" else "ZSCAN"
+            cursor = "0"
+            while True:
+                after, flat = await self._command(scan, key, cursor, "COUNT", PAGE)
+                step = 1 if kind == "cancel" else 2
+                members = [one.decode(errors="replace") for one in flat[::step]]
+                for some in chunks(members):
+                    records = await self._records([_id_in(kind, one) for one in some])
+                    await self._repair(calls.wrong_entries(kind, some, records))
+                cursor = after.decode()
+                if cursor == "0":
+                    break
+
+    # -- counters ------------------------------------------------------------------------------
+
+    async def _recount_queues(self, queues: Sequence[str]) -> None:
+        """Recounts the queues, but not if a dry run found errors on which the counts depend."""
+        if self.dry_run and self.report.findings:
+            return
+        for some in chunks(queues, 100):
+            counted = await self._call(
+                calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+            )
+            self.report.findings += counted.findings
+            for name in counted.large:
+                await self._recount_large(name, alone=len(some) == 1)
+
+    async def _recount_large(self, queue: str, *, alone: bool) -> None:
+        """Recounts a queue that was too large to share a call, or for any single call."""
+        if not alone:
+            counted = await self._call(
+                calls.recount_queue(self.shard, [queue], epoch=self.epoch, dry_run=self.dry_run)
+            )
+            self.report.findings += counted.findings
+            if not counted.large:
+                return
+        for _ in range(TRIES):
+            token, sums = await self._count_pages(queue)
+            if not token:
+                continue
+            found = await self._call(
+                calls.set_queue_counters(
+                    self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.dry_run
+                )
+            )
+            if found is not None:
+                self.report.findings += found
+                return
+        self.report.unsettled.append(queue)
+
+    async def _check_flows(self, flows: Sequence[str]) -> None:
+        """Checks the counters of flows."""
+        await self._repair([("flow", one) for one in flows], size=SLOW_PAGE)
+        for one in flows:
+            if await self._command("LLEN", keys.flow_ids(self.root, one)) > calls.COUNTED_MAX:
+                await self._count_large_flow(one)
+
+    async def _count_large_flow(self, flow: str) -> None:
+        """Counts a flow that is too large for one call, unless it keeps changing."""
+        for _ in range(TRIES):
+            token, start, left = "", "0", 0
+            while start:
+                page = await self._call(calls.count_unfinished_page(self.shard, flow, start))
+                if not page.token:
+                    return
+                if page.token != (token or page.token):
+                    break
+                token, start, left = page.token, page.after, left + page.unfinished
+            else:
+                await self._repair([("left", f"{flow} {token} {left}")])
+                return
+
+    async def _count_pages(self, queue: str) -> tuple[str, dict[str, int]]:
+        """Counts a queue page by page. Returns the token of its state, and the sums.
+
+        The token is "" if the queue changed meanwhile.
+        """
+        places = [("lease", ""), ("due", "")]
+        sums = {
+            "line": PagedCount(),
+            "park": PagedCount(),
+            "due": PagedCount(),
+            "lease": PagedCount(),
+        }
+        first = ""
+        while places:
+            where, line = places.pop()
+            start = "0"
+            while start:
+                page = await self._call(
+                    calls.count_queue_page(self.shard, queue, where, line, start)
+                )
+                if page.token != (first or page.token):
+                    return "", {}
+                sums[where].add(page)
+                start = page.after
+                if not first:
+                    first = page.token
+                    lines = await self._ready_lists(queue)
+                    places += [("line", one) for one in lines]
+                    slots = await self._command("SMEMBERS", keys.limits_with_waiting(self.root))
+                    places += [("park", one.decode(errors="replace")) for one in slots]
+        return first, {
+            "ready": sums["line"].count + sums["park"].count,
+            "scheduled": sums["due"].count,
+            "running": sums["lease"].count,
+            "bytes": sums["line"].size + sums["park"].size + sums["due"].size,
+        }
+
+    async def _ready_lists(self, queue: str) -> list[str]:
+        """Returns the ready lists of a queue; a fair one has a list for each tenant."""
+        lines: list[str] = []
+        heads = await self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
+        for line in (one.decode(errors="replace") for one in heads):
+            if line.endswith("~"):
+                tenants = await self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
+                lines += [line + tenant.decode(errors="replace") for tenant in tenants]
+            else:
+                lines.append(line)
+        return lines
+
+
+def _id_in(kind: str, member: str) -> str:
+    """Returns the id of the task in an entry."""
+    return member[-22:] if kind == "due" else member[:22]
+
+
+EdgeReader = Callable[[str, Sequence[bytes]], None]
+"""Takes some edges of a task."""
+
+
+class DependencyAudit:
+    """The dependencies of one shard."""
+
+    def __init__(self, root: str, command: Callable[..., Awaitable[Any]]) -> None:
+        self._root = root
+        self._command = command
+        self._scan = WaitGraphScan()
+
+    async def begin(self) -> list[Suspect]:
+        """Reads which ended tasks are notifying their dependents now. Returns them as suspects."""
+        propagating: list[bytes] = await self._command("HKEYS", keys.edge_progress(self._root))
+        self._scan = WaitGraphScan({one.decode(errors="replace") for one in propagating})
+        return [("ripple", one) for one in sorted(self._scan.notifying)]
+
+    def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
+        """Reads a page of task records."""
+        self._scan.read(ids, records)
+
+    async def lists(self, parents: Sequence[str]) -> list[Suspect]:
+        """Reads the dependency lists of some tasks. Returns the lists that belong to none."""
+        orphaned: list[Suspect] = []
+        for some in chunks(parents):
+            records = await self._records(some)
+            for parent, record in zip(some, records, strict=True):
+                will_notify = await self._will_notify(parent, record)
+                if will_notify:
+                    await self._read_list(parent, lambda _, edges: self._scan.add_edges(edges))
+                elif will_notify is None:
+                    orphaned.append(("children", parent))
+        return orphaned
+
+    async def suspects(self) -> list[Suspect]:
+        """Returns tasks that wait for nothing, each with all its predecessors."""
+        waiting: list[str] = []
+        for some in chunks(self._scan.suspects()):
+            records = await self._records(some)
+            waiting += [
+                task_id
+                for task_id, record in zip(some, records, strict=True)
+                if record is not None and state_and_version(record) == self._scan.waiting[task_id]
+            ]
+        if not waiting:
+            return []
+        predecessors = DependencyEdges({task_id: set() for task_id in waiting})
+        await self._read_all(predecessors)
+        found: list[Suspect] = []
+        for task_id in waiting:
+            edges = await self._command("HGET", keys.pending_parents(self._root, task_id), "of")
+            found.append(("orphan", predecessors.subject(task_id, edges)))
+        return found
+
+    async def _read_all(self, predecessors: DependencyEdges) -> None:
+        """Reads all dependencies of the shard."""
+        cursor = "0"
+        while True:
+            words = ("SCAN", cursor, "MATCH", f"{self._root}*", "COUNT", PAGE)
+            after, names = await self._command(*words)
+            page = sort_keys(self._root, names)
+            for ids in chunks(page.tasks):
+                records = await self._records(ids)
+                for task_id, record in zip(ids, records, strict=True):
+                    predecessors.read(task_id, () if record is None else children_in(record))
+            for parent in page.indexes.get("children", ()):
+                await self._read_list(parent, predecessors.add_edges)
+            cursor = after.decode()
+            if cursor == "0":
+                return
+
+    async def _will_notify(self, parent: str, record: bytes | None) -> bool | None:
+        """Returns whether a task or flow has yet to notify its dependents.
+
+        None: there is no such task.
+        """
+        if parent in self._scan.notifying:
+            return True
+        if record is not None:
+            return may_notify_children(record)
+        key = keys.flow(self._root, parent)
+        if await self._command("TYPE", key) not in {b"hash", "hash"}:
+            return None
+        state = await self._command("HGET", key, "state")
+        return None if state is None else state in {b"building", b"staged"}
+
+    async def _read_list(self, parent: str, read: EdgeReader) -> None:
+        """Reads all entries of a dependency list."""
+        first = 0
+        while True:
+            words = ("LRANGE", keys.children(self._root, parent), first, first + PAGE - 1)
+            edges: list[bytes] = await self._command(*words)
+            read(parent, edges)
+            first += PAGE
+            if len(edges) < PAGE:
+                return
+
+    async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
+        if not ids:
+            return []
+        words = ("MGET", *(keys.task(self._root, one) for one in ids))
+        return await self._command(*words)  # type: ignore[no-any-return]

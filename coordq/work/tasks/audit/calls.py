@@ -1,0 +1,485 @@
+"""Compares indexes and counters with the records of tasks, and has differences repaired in Lua.
+
+The record of a task is right. Ready lists, leases, due times, dead letters, unique keys and
+counters are kept beside it. An audit reads all of them page by page while tasks run, so one page
+may be older than another, and a difference is only a suspicion. `tasks/repair_inconsistency` checks
+each suspect again in one step, in which nothing else can change.
+
+`coordq.work.tasks.audit.api` does the reading.
+
+Finds waiting tasks that nothing will ever start, since no unfinished task is before them.
+
+Works on records and lists of edges that were read before. lua/lib/edge_rules.lua describes edges;
+`tasks/repair_inconsistency` checks each suspect again, as kind `orphan`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordq.base.ids import is_id
+from coordq.base.json_fields import JSONFields
+from coordq.engine import keys
+from coordq.engine.call import Argument, Call
+
+Suspect = tuple[str, str]
+"""Kind, as tasks/repair_inconsistency takes it, and subject."""
+
+_RECORD_START: Final = re.compile(
+    rb"([a-z])\d+(?: (\d+) \d+ \d+ \d+ [^ \n]+ [^ \n]+ ([^ \n]+))?"
+    rb"\n([^ \n]+) ([^ \n]+)([^\n]*)\n(@?)"
+)
+_OPTION: Final = re.compile(r" ([prdT])=([^ ]+)")
+_KINDS_BY_PREFIX: Final = {
+    "p:": "payload",
+    "unique:": "unique",
+    "ready:": "line",
+    "queue:": "queue",
+    "slots:": "slot",
+    "limit-waiting:": "park",
+    "checkpoint:": "saved",
+    "pending-parents:": "need",
+    "children:": "children",
+    "spawned:": "spawned",
+    "needs:": "needs",
+    "signal-waiters:": "listening",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class AuditFinding(JSONFields):
+    """An error that was found."""
+
+    shard: int
+    subject: str
+    """A task id, or the name of a queue."""
+    problem: str
+    """`it ran without a lease: given back`; after the colon stands what was done about it."""
+
+
+@dataclass(slots=True)
+class KeyPage:
+    """A page of a shard's keys, by type."""
+
+    tasks: list[str] = field(default_factory=list)
+    """Ids."""
+    indexes: dict[str, list[str]] = field(default_factory=dict)
+    """Kind of suspect -> subjects."""
+
+
+def sort_keys(root: str, names: Iterable[bytes]) -> KeyPage:
+    """Sort a page of keys by type; types that no audit checks are left out."""
+    page = KeyPage()
+    root_length = len(root)
+    for name in names:
+        key = name.decode(errors="replace")[root_length:]
+        if key[:2] == "t:":
+            if is_id(key[2:]):
+                page.tasks.append(key[2:])
+            continue
+        if key[:5] == "flow:":
+            if is_id(key[5:]):
+                page.indexes.setdefault("flow", []).append(key[5:])
+            continue
+        for prefix, kind in _KINDS_BY_PREFIX.items():
+            if key.startswith(prefix):
+                page.indexes.setdefault(kind, []).append(key[len(prefix) :])
+                break
+    return page
+
+
+@dataclass(slots=True)
+class ExpectedEntries:
+    """The index entries that the records of a page require."""
+
+    suspects: list[Suspect] = field(default_factory=list)
+    """Suspects by their record alone."""
+    ready: dict[str, str] = field(default_factory=dict)
+    """Id -> the key of the ready list that it should be in."""
+    leased: list[str] = field(default_factory=list)
+    """Members that `lease` should have."""
+    due: list[str] = field(default_factory=list)
+    """Members that `due` should have."""
+    dead: list[str] = field(default_factory=list)
+    """Ids that `dead` should have."""
+    cancels: list[str] = field(default_factory=list)
+    """Ids that `cancels` should have."""
+    payloads: list[str] = field(default_factory=list)
+    """Ids whose arguments are stored apart."""
+    fences: dict[str, int] = field(default_factory=dict)
+
+
+def read_records(
+    root: str, ids: Sequence[str], records: Sequence[bytes | None], *, routes: frozenset[str]
+) -> ExpectedEntries:
+    """Collect the index entries that the records of a page require.
+
+    routes: the routes with requirements that workers can find, `<queue> <route>`.
+    """
+    expected = ExpectedEntries()
+    for task_id, record in zip(ids, records, strict=True):
+        if record is None:
+            continue
+        start = _RECORD_START.match(record)
+        if start is None:
+            expected.suspects.append(("task", task_id))
+            continue
+        state = start[1]
+        if start[2] not in {None, b"0"}:
+            expected.fences[task_id] = int(start[2])
+        if state in b"sc":
+            continue
+        if state in b"wp":
+            expected.suspects.append(("task", task_id))
+        elif state == b"f":
+            expected.dead.append(task_id)
+        else:
+            _add_unfinished(expected, root, task_id, start, routes)
+    return expected
+
+
+def _add_unfinished(
+    expected: ExpectedEntries,
+    root: str,
+    task_id: str,
+    start: re.Match[bytes],
+    routes: frozenset[str],
+) -> None:
+    """Add a scheduled, ready or running task."""
+    state, flags = start[1], start[3] or b"-"
+    queue, name = start[4].decode(errors="replace"), start[5].decode(errors="replace")
+    options = dict(_OPTION.findall(start[6].decode(errors="replace"))) if start[6] else {}
+    # the flag h: it holds slots of limits
+    expected.suspects += [("task", task_id)] if b"h" in flags else []
+    if "d" in options and b"k" not in flags:
+        expected.due.append(f"y{task_id}")
+    if state == b"r":
+        expected.leased.append(f"{task_id}|{(start[2] or b'0').decode(errors='replace')}")
+        if b"x" in flags or b"k" in flags:
+            expected.cancels.append(task_id)
+        return
+    if start[7]:
+        expected.payloads.append(task_id)
+    route = f"{name}@{options['r']}" if "r" in options else name
+    if "r" in options and f"{queue} {route}" not in routes:
+        expected.suspects.append(("task", task_id))
+    if state == b"d":
+        expected.due.append(task_id)
+    elif state == b"q":
+        tenant = f"~{options['T']}" if "T" in options else ""
+        expected.ready[task_id] = keys.ready_list(
+            root, queue, options.get("p", "2") + route + tenant
+        )
+
+
+def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspect]:
+    """Suspects among tasks whose members an index lacks: their score is None or 0."""
+    return [
+        ("task", member.partition("|")[0][-22:])
+        for member, score in zip(members, scores, strict=True)
+        if not score
+    ]
+
+
+def fences_ahead(fences: dict[str, int], last: bytes | None) -> list[Suspect]:
+    """Tasks whose fence is above the last one given out, which would be given out again."""
+    last_fence = int(last) if last is not None and last.isdigit() else 0
+    return [("task", task_id) for task_id, fence in fences.items() if fence > last_fence]
+
+
+_STATES_OF_INDEX: Final = {"lease": b"r", "cancel": b"r", "dead": b"f", "waiting": b"wp"}
+
+
+def wrong_entries(
+    kind: str, members: Sequence[str], records: Sequence[bytes | None]
+) -> list[Suspect]:
+    """Entries of lease, due, dead, waiting or cancels that disagree with the records."""
+    return [
+        (kind, member)
+        for member, record in zip(members, records, strict=True)
+        if not _agrees(kind, member, record)
+    ]
+
+
+def _agrees(kind: str, member: str, record: bytes | None) -> bool:
+    if record is None:
+        return False
+    state = record[:1]
+    if kind == "due" and member[0] == "z":
+        return state == b"p"
+    if kind == "due":
+        return state == b"d" if len(member) == 22 else state not in {b"s", b"f", b"c"}  # noqa: PLR2004 - an id
+    if kind == "lease" and record.split(b" ", 2)[1:2] != [member[23:].encode()]:
+        return False
+    return state in _STATES_OF_INDEX[kind]
+
+
+def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> list[Suspect]:
+    """Unique keys whose holder is gone or has ended."""
+    return [
+        ("unique", digest)
+        for digest, record in zip(digests, records, strict=True)
+        if record is None or record[:1] in b"sfc"
+    ]
+
+
+# -- calls -------------------------------------------------------------------------------------
+
+
+def _mode(*, dry_run: bool) -> str:
+    return "look" if dry_run else "repair"
+
+
+def _findings(shard: int, flat: Sequence[bytes]) -> list[AuditFinding]:
+    words = [word.decode(errors="replace") for word in flat]
+    return [AuditFinding(shard, *pair) for pair in zip(words[::2], words[1::2], strict=True)]
+
+
+def repair_inconsistency(
+    shard: int, suspects: Sequence[Suspect], *, epoch: int | None = None, dry_run: bool = False
+) -> Call[list[AuditFinding]]:
+    """Check up to 500 suspects again, and repair what is wrong. The reply lists the errors.
+
+    dry_run: repair nothing. epoch: the leader's; the reply then raises StaleEpoch.
+    """
+    flat = [word for suspect in suspects for word in suspect]
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, _mode(dry_run=dry_run), *flat)
+    return Call("tasks/repair_inconsistency", shard, args, lambda reply: _findings(shard, reply))
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRecount:
+    """The result of counting queues in one step each."""
+
+    large: tuple[str, ...]
+    """Queues that were too large to be counted completely."""
+    findings: tuple[AuditFinding, ...]
+
+
+def recount_queue(
+    shard: int, queues: Sequence[str], *, epoch: int | None = None, dry_run: bool = False
+) -> Call[QueueRecount]:
+    """Count up to 100 small queues, and correct wrong counters."""
+
+    def read(reply: Any) -> QueueRecount:
+        large, flat = reply
+        return QueueRecount(
+            tuple(name.decode(errors="replace") for name in large), tuple(_findings(shard, flat))
+        )
+
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, _mode(dry_run=dry_run), *queues)
+    return Call("tasks/recount_queue", shard, args, read)
+
+
+@dataclass(frozen=True, slots=True)
+class QueuePage:
+    """The count of one page of a large queue."""
+
+    token: str
+    """Changes whenever the queue does; only pages with equal tokens may be added up."""
+    after: str
+    """Where the next page begins; "": there is none."""
+    count: int
+    size: int
+    """Bytes of options and arguments."""
+    maybe_repeated: dict[bytes, int]
+    """Tasks that may also be on another page, with their bytes."""
+
+
+def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) -> Call[QueuePage]:
+    """Count a page of a queue.
+
+    where: line, park, due or lease. start: "0", then `QueuePage.after`.
+    """
+
+    def read(reply: Any) -> QueuePage:
+        token, after, amount, size, flat = reply
+        doubtful = dict(zip(flat[::2], map(int, flat[1::2]), strict=True))
+        return QueuePage(
+            token.decode(errors="replace"),
+            after.decode(errors="replace"),
+            int(amount),
+            int(size),
+            doubtful,
+        )
+
+    return Call("tasks/count_queue_page", shard, (queue, where, line, start), read)
+
+
+COUNTED_MAX: Final = 20_000
+"""Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
+`count_unfinished_page`."""
+
+
+@dataclass(frozen=True, slots=True)
+class FlowPage:
+    """The count of one page of a large flow."""
+
+    token: str
+    """Changes whenever the flow does; only pages with equal tokens may be added up. "": not
+    counted."""
+    after: str
+    unfinished: int
+    """Tasks that have not ended."""
+
+
+def count_unfinished_page(shard: int, flow_id: str, start: str) -> Call[FlowPage]:
+    """Count a page of a flow. start: "0", then `FlowPage.after`."""
+
+    def read(reply: Any) -> FlowPage:
+        return FlowPage(
+            reply[0].decode(errors="replace"), reply[1].decode(errors="replace"), int(reply[2])
+        )
+
+    return Call("flows/count_unfinished_page", shard, (flow_id, start), read)
+
+
+@dataclass(slots=True)
+class PagedCount:
+    """The sum of several pages."""
+
+    count: int = 0
+    size: int = 0
+    seen: set[bytes] = field(default_factory=set)
+
+    def add(self, page: QueuePage) -> None:
+        """Add a page; tasks that another page has counted are left out."""
+        self.count += page.count
+        self.size += page.size
+        for task_id, size in page.maybe_repeated.items():
+            if task_id not in self.seen:
+                self.seen.add(task_id)
+                self.count += 1
+                self.size += size
+
+
+def set_queue_counters(
+    shard: int,
+    queue: str,
+    token: str,
+    sums: dict[str, int],
+    *,
+    epoch: int | None = None,
+    dry_run: bool = False,
+) -> Call[list[AuditFinding] | None]:
+    """Correct the counters ready, scheduled, running and bytes of a queue.
+
+    The reply is None when the queue has changed since it was counted.
+    """
+
+    def read(reply: Any) -> list[AuditFinding] | None:
+        return _findings(shard, reply[1]) if reply[0] == 1 else None
+
+    amounts = (sums["ready"], sums["scheduled"], sums["running"], sums["bytes"])
+    args: tuple[Argument, ...] = (
+        "" if epoch is None else epoch,
+        _mode(dry_run=dry_run),
+        queue,
+        token,
+        *amounts,
+    )
+    return Call("tasks/set_queue_counters", shard, args, read)
+
+
+@dataclass(slots=True)
+class AuditReport:
+    """What an audit has found so far."""
+
+    tasks: int = 0
+    """Records that were read."""
+    suspects: int = 0
+    findings: list[AuditFinding] = field(default_factory=list)
+    unsettled: list[str] = field(default_factory=list)
+    """Queues that are too large for one call, and change too often for several."""
+
+
+KNOWN_MAX: Final = 200_000
+"""Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
+_ID: Final = 22
+_CALLBACK: Final = re.compile(rb".*\n.* E=[sf]")
+"""The record of a callback, which waits for its flow and has no parents."""
+
+
+def children_in(record: bytes) -> Iterator[str]:
+    """The children in a record: those of its edges, and its fallback task."""
+    spec = record.partition(b"\n")[2].partition(b"\n")[0]
+    for option in spec.split(b" ")[2:]:
+        if option.startswith(b"e="):
+            yield from _children(option[2:].split(b","))
+        elif option.startswith(b"k="):
+            yield option[2:].decode(errors="replace")
+
+
+def _children(edges: Iterable[bytes]) -> Iterator[str]:
+    return (edge[:_ID].decode(errors="replace") for edge in edges)
+
+
+def may_notify_children(record: bytes) -> bool:
+    """Whether a task has not ended yet, or its fallback may have taken its place."""
+    return record[:1] not in b"sfc" or b" k=" in record.split(b"\n", 2)[1]
+
+
+@dataclass(slots=True)
+class WaitGraphScan:
+    """Which tasks wait, and which have an unfinished parent, after a scan of all records."""
+
+    notifying: Collection[str] = ()
+    """Tasks that have ended, and are notifying their children right now."""
+    waiting: dict[str, bytes] = field(default_factory=dict)
+    """Id -> state and version."""
+    with_parent: set[str] = field(default_factory=set)
+    """Tasks that an unfinished parent will notify."""
+
+    def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
+        """Add a page of records."""
+        for task_id, record in zip(ids, records, strict=True):
+            if record is None or record.count(b"\n") < 2:  # noqa: PLR2004 - not written by coordq
+                continue
+            if record.startswith(b"w") and not _CALLBACK.match(record):
+                self.waiting[task_id] = state_and_version(record)
+            if task_id in self.notifying or may_notify_children(record):
+                self.with_parent.update(children_in(record))
+
+    def add_edges(self, edges: Iterable[bytes]) -> None:
+        """Add edges of an unfinished task that are stored apart from its record."""
+        self.with_parent.update(_children(edges))
+
+    def suspects(self) -> list[str]:
+        """Tasks that wait without an unfinished parent."""
+        if len(self.waiting) + len(self.with_parent) > KNOWN_MAX:
+            return []
+        return [task_id for task_id in self.waiting if task_id not in self.with_parent]
+
+
+def state_and_version(record: bytes) -> bytes:
+    """State and version of a record; equal as long as nothing happens to the task."""
+    return record.split(b"\n", 1)[0].split(b" ", 1)[0]
+
+
+@dataclass(slots=True)
+class DependencyEdges:
+    """All parents of some tasks."""
+
+    parents: dict[str, set[str]]
+    """Task -> its parents."""
+
+    def read(self, parent: str, children: Iterable[str]) -> None:
+        """Add edges of `parent`."""
+        for child in children:
+            if child in self.parents:
+                self.parents[child].add(parent)
+
+    def add_edges(self, parent: str, edges: Iterable[bytes]) -> None:
+        """Add edges of `parent` as a LIST holds them."""
+        self.read(parent, _children(edges))
+
+    def subject(self, task_id: str, edges: bytes | None) -> str:
+        """The suspect as `tasks/repair_inconsistency` takes it.
+
+        edges: how many parents its HASH pending-parents counts.
+        """
+        amount = (edges or b"0").decode(errors="replace")
+        return f"{task_id} {amount} {','.join(sorted(self.parents[task_id]))}"

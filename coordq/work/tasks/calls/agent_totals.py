@@ -1,0 +1,57 @@
+"""What each agent has done so far. Redis keeps it, so it outlives workers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from coordq.engine.call import Call
+
+AGENTS_PER_CALL: Final = 100
+_TEXT: Final = re.compile(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})")
+
+
+class AgentTotals(NamedTuple):
+    """Runs of an agent by outcome, and their total duration."""
+
+    succeeded: int = 0
+    failed: int = 0
+    worked_ms: int = 0
+
+    def text(self) -> str:
+        """The form that is stored."""
+        return f"{self.succeeded} {self.failed} {self.worked_ms}"
+
+
+NO_RUNS: Final = AgentTotals()
+
+
+def add_agent_totals(
+    source: str,
+    counts: Mapping[str, AgentTotals],
+    saved: Mapping[str, AgentTotals],
+    *,
+    keep_ms: int,
+) -> Call[bool]:
+    """Add what `source` has counted since its last call. See lua/tasks/add_agent_totals.lua."""
+    args = [
+        text
+        for name, one in counts.items()
+        for text in (name, one.text(), saved.get(name, NO_RUNS).text())
+    ]
+    return Call("tasks/add_agent_totals", 0, (source, keep_ms, *args), bool)
+
+
+def read_totals(flat: Sequence[bytes]) -> dict[str, AgentTotals]:
+    """Parse HASH agent-totals; unreadable entries are left out."""
+    return {
+        name.decode(errors="replace"): AgentTotals(*map(int, found.groups()))
+        for name, text in zip(flat[::2], flat[1::2], strict=True)
+        if (found := _TEXT.fullmatch(text))
+    }
+
+
+def most_runs(stored: AgentTotals, live: AgentTotals) -> AgentTotals:
+    """The stored totals, unless the heartbeats of running workers are ahead of them."""
+    return max(stored, live, key=lambda one: one.succeeded + one.failed)

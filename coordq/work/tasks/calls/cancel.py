@@ -1,0 +1,53 @@
+"""Cancels a task."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+from coordq.work.tasks.model import BY_LETTER, TaskState, task_not_found, unrecognized_record
+
+
+@dataclass(frozen=True, slots=True)
+class Cancellation:
+    """What a cancel did."""
+
+    id: str
+    state: TaskState
+    """Cancelled; running, when its worker was asked to stop it; or the state in which it had ended
+    before."""
+    worker: str | None = None
+
+    @property
+    def requested(self) -> bool:
+        """Whether it is running and its worker was asked to stop it."""
+        return self.state is TaskState.RUNNING
+
+
+def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[Cancellation]:
+    """Cancel a waiting task, or ask its worker to stop it. The reply raises TaskNotFound."""
+
+    def read(reply: Any) -> Cancellation:
+        match reply[0]:
+            case b"cancelled":
+                return Cancellation(task_id, TaskState.CANCELLED)
+            case b"requested":
+                return Cancellation(task_id, TaskState.RUNNING, reply[1].decode())
+            case b"ended":
+                return Cancellation(task_id, BY_LETTER[reply[1].decode()])
+            case b"foreign":
+                raise unrecognized_record(task_id)
+            case _:
+                raise task_not_found(task_id)
+
+    return Call("tasks/cancel_task", shard_of(task_id), (task_id, reason[:200]), read)
+
+
+def cancel_first_page(task_id: str, *, reason: str) -> Call[tuple[Cancellation, bool]]:
+    """Like `cancel_task`; the reply also says whether descendants are left for `promote_due`."""
+    call = cancel_task(task_id, reason=reason)
+    return Call(
+        call.script, call.shard, call.args, lambda reply: (call.read(reply), reply[-1] == b"more")
+    )

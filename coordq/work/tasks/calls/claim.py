@@ -1,0 +1,227 @@
+"""Claims tasks for a worker: the right to run them while a lease lasts, with a fencing token."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+from coordq.base.ids import shard_of
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.call import Argument, Call
+from coordq.errors import Conflict
+from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
+from coordq.work.tasks.spec import TaskSpec, read_spec
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.wait_state import SavedState
+
+LEASE_MS: Final = 10_000
+FIRST_CLAIM_VERSION: Final = 2
+"""The version of a task that was ready when it was enqueued, and is claimed for the first time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A worker's right to run a task until its lease ends."""
+
+    id: str
+    fence: int
+    version: int
+    attempt: int
+    """From 1; the run that is about to start counts."""
+    crashes: int
+    """How often a worker died while running it."""
+    spec: TaskSpec
+    args: bytes
+    """A JSON object."""
+    key: str
+    """`id|fence`: names the claim in heartbeats, outcomes and reports."""
+    has_checkpoint: bool = False
+    """Whether an earlier run has saved something: see `checkpoints`."""
+    saved_state: SavedState | None = None
+    """What that is, once it was read."""
+    total_left_ms: int | None = field(default=None, compare=False)
+    """What was left of its total timeout at the claim, by Redis's clock; None: not known."""
+    unreadable: str = ""
+    """Why its record cannot be read, if so. Then only `id`, `fence` and `key` are true."""
+
+    @property
+    def name(self) -> str:
+        """The task's name."""
+        return self.spec.name
+
+    @property
+    def queue(self) -> str:
+        """The queue that it came from."""
+        return self.spec.queue
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRequest:
+    """Which tasks to claim, and for whom."""
+
+    claimant: str
+    """`<worker>/<child>:<number>`; the number tells the fetchers of one child apart."""
+    nonce: str
+    """New for every call, and kept when a call is repeated."""
+    limit: int
+    """How many tasks, at most."""
+    queues: str
+    """Queue names, separated by spaces; the first ones are preferred."""
+    served: str
+    """The routes that the worker serves, as `join_routes` joins them."""
+    lease_ms: int = LEASE_MS
+
+    @property
+    def args(self) -> tuple[Argument, ...]:
+        """The arguments in the order of tasks/claim and tasks/finish."""
+        return (self.claimant, self.nonce, self.limit, self.lease_ms, self.queues, self.served)
+
+
+NO_CLAIM: Final = ClaimRequest("-", "-", 0, "", "")
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimResult:
+    """The tasks that were claimed."""
+
+    claims: tuple[Claim, ...]
+    next_due_ms: int | None
+    """Time until something is due on the shard; None: nothing is scheduled."""
+    more: bool
+    """Whether there may be more for this claimant right now."""
+    routes_version: int
+    """Changes when the SET at `routes_key` does."""
+    claimed_ms: int = 0
+    """When they were claimed, by Redis's clock; 0: nothing was."""
+    permit_requests: Sequence[bytes] = ()
+    """Tasks that need a permit before they are claimed: see `shards.permits`."""
+
+
+def join_routes(routes: Iterable[str]) -> str:
+    """Join routes for `ClaimRequest.served`."""
+    return f" {' '.join(sorted(routes))} "
+
+
+def can_serve(route: str, names: Collection[str], role: str, capabilities: Collection[str]) -> bool:
+    """Whether an agent with these task names, role and capabilities may run tasks of `route`."""
+    name, _, requirement = route.partition("@")
+    if name not in names:
+        return False
+    required_role, *required = requirement.split("+")
+    return required_role in {"", role} and all(item in capabilities for item in required)
+
+
+def read_claim(task_id: bytes, record: bytes) -> Claim:
+    """Read the record of a task that was just claimed; for a bad one see `Claim.unreadable`."""
+    try:
+        return _read_claim(task_id, record)
+    except READ_ERRORS as error:
+        text_id, fence = task_id.decode(), int(record.split(b" ", 2)[1])  # the script wrote it
+        key, why = f"{text_id}|{fence}", f"{error!r:.200}"
+        return Claim(text_id, fence, 0, 1, 0, TaskSpec("?", "?"), b"{}", key, unreadable=why)
+
+
+def _read_claim(task_id: bytes, record: bytes) -> Claim:
+    status, spec, args, *more = record.split(b"\n", 3)
+    if args == b"@":
+        raise ValueError("its arguments are gone")
+    version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
+    text_id = task_id.decode()
+    token = fence.decode()
+    return Claim(
+        text_id,
+        int(token),
+        int(version),
+        int(attempt),
+        int(crashes),
+        read_spec(spec),
+        args,
+        f"{text_id}|{token}",
+        not rest.endswith(b" -") and b"s" in rest.rpartition(b" ")[2],
+        total_left_ms=_total_left_ms(more[0]) if more else None,
+    )
+
+
+def _total_left_ms(lines: bytes) -> int | None:
+    """Read the last line of a claimed record, unless that is the error of an earlier attempt."""
+    last = lines.rpartition(b"\n")[2]
+    return int(last) if last.isdigit() else None
+
+
+def read_claim_result(
+    granted: list[bytes], wait_ms: int, more: int, routes: int, requests: Sequence[bytes] = ()
+) -> ClaimResult:
+    """Read what tasks/claim and tasks/finish return about claims."""
+    return ClaimResult(
+        tuple(read_claim(granted[at], granted[at + 1]) for at in range(0, len(granted), 2)),
+        None if wait_ms < 0 else wait_ms,
+        more == 1,
+        routes,
+        _granted_ms(granted[1]) if granted else 0,
+        requests or (),
+    )
+
+
+def _granted_ms(record: bytes) -> int:
+    """When the task of a record entered its state."""
+    return int(record.split(b" ", 5)[4])
+
+
+def claim(shard: int, request: ClaimRequest) -> Call[ClaimResult]:
+    """Claim the most urgent ready tasks of a shard that `request` may have."""
+    return Call("tasks/claim", shard, request.args, lambda reply: read_claim_result(*reply))
+
+
+def claim_one(
+    task_id: str, *, version: int = -1, claimant: str, nonce: str, lease_ms: int = LEASE_MS
+) -> Call[Claim]:
+    """Claim one task, if its version is still the given one (-1: any).
+
+    The reply raises TaskNotFound, and Conflict with the task's state and version, or with the limit
+    that has no room for it.
+    """
+
+    def read(reply: Any) -> Claim:
+        match reply[0]:
+            case b"ok":
+                return _read_claim(reply[1], reply[2])
+            case b"conflict":
+                state = BY_LETTER[reply[1].decode()]
+                raise Conflict(
+                    f"Task {task_id} is {state.value} at version {int(reply[2])} now, not ready at "
+                    f"version {version}: read it again.",
+                    id=task_id,
+                    state=state.value,
+                    version=int(reply[2]),
+                )
+            case b"limited":
+                slot = unquote(reply[1].decode())
+                raise Conflict(
+                    f"Task {task_id} may not start now: limit {slot!r} has no room for it. "
+                    f"See `coordq queue limit show {slot}`.",
+                    id=task_id,
+                    limit=slot,
+                    state="ready",
+                    version=version,
+                )
+            case b"foreign":
+                raise unrecognized_record(task_id)
+            case _:
+                raise task_not_found(task_id)
+
+    args = (claimant, nonce, lease_ms, task_id, version)
+    return Call("tasks/claim_one", shard_of(task_id), args, read)
+
+
+def routes_key(root: str) -> str:
+    """The SET of all routes with requirements: read it with SMEMBERS and `read_route`."""
+    return keys.routes(root)
+
+
+def read_route(key: bytes) -> str:
+    """The route in an entry of that set, without its queue."""
+    return key.decode(errors="replace").partition(" ")[2]

@@ -1,0 +1,42 @@
+"""The versions of the code that workers have run recently, and that may come back in a deploy."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.engine.call import Call
+from coordq.work.tasks.queues.calls import WorkerView
+
+RESTART_S: Final = 600
+"""How long a task waits for a version without a worker. `lib/group_versions` has the same time."""
+RENEW_S: Final = 60
+"""How often a worker registers its version."""
+
+
+def register_code_version(
+    version: str, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]
+) -> Call[int]:
+    """Record that a worker runs this version. agents: as in the info of a worker."""
+    info = json.dumps({"code_version": version, "queues": queues, "agents": agents})
+    keep_ms = (RESTART_S + 2 * RENEW_S) * 1000  # the last renewal may have been late
+    return Call("tasks/register_code_version", 0, (info, keep_ms), int)
+
+
+def list_code_versions() -> Call[list[WorkerView]]:
+    """The recent versions, each described as a worker that runs it."""
+    return Call("tasks/list_code_versions", 0, (), _read_versions)
+
+
+def _read_versions(reply: Any) -> list[WorkerView]:
+    versions = []
+    for text in reply:
+        with suppress(*READ_ERRORS):
+            info = read_json(text)
+            check_shape(info["queues"], [str])
+            versions.append(WorkerView("", 0, info))
+    return versions

@@ -1,0 +1,167 @@
+"""Enqueues tasks: one, or up to 500 in a call."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from coordq.base.ids import shard_of
+from coordq.engine.call import Argument, Call
+from coordq.engine.replication import WAIT_S, replicated
+from coordq.errors import CoordqError, DuplicateTask, NotReplicated, QueueFull
+from coordq.work.tasks.options import TaskTemplate
+
+BULK_MAX: Final = 500
+RETRY_AFTER_S: Final = 1.0
+
+
+class TaskRequest(NamedTuple):
+    """A task to be enqueued."""
+
+    id: str
+    template: TaskTemplate
+    args: bytes
+    """A JSON object, from `payload.dump_args`."""
+    mailbox: str = ""
+    """The mailbox that is notified when the task ends; see `queries`."""
+
+
+class EnqueueResult(NamedTuple):
+    """What became of a request."""
+
+    id: str
+    """The task's id; when another task held the unique key, that task's id."""
+    created: bool = True
+    no_room: bool = False
+    """The queue is full and the request may wait: nothing has happened yet."""
+    shed: bool = False
+    """The queue was full of more urgent tasks: this one is a dead letter."""
+    unconfirmed: bool = False
+    """A replica was asked for, and none confirmed the task in time."""
+
+
+def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[EnqueueResult]:
+    """Enqueue one task. The reply raises QueueFull when the request asks for that."""
+    template = request.template
+    mode = on_full or template.on_full
+    args = (
+        _mode(mode, template),
+        *template.group_args,
+        request.mailbox,
+        1,
+        request.id,
+        request.args,
+    )
+
+    def read(reply: Any) -> EnqueueResult:
+        if reply[1] == b"+":
+            return EnqueueResult(request.id)
+        return _read_all(reply, [request])[0]
+
+    call = Call(_script(mode), shard_of(request.id), args, read)
+    return replicated(call, _confirm) if template.durable else call
+
+
+def _confirm(result: EnqueueResult, replica: bool) -> EnqueueResult:  # noqa: FBT001 - as replicated wants it
+    return result if replica else result._replace(unconfirmed=True)
+
+
+def _mode(on_full: str, template: TaskTemplate) -> str:
+    """As tasks/enqueue takes it: with a "!" it also enqueues while the fleet is read-only."""
+    return f"{on_full}!" if template.force else on_full
+
+
+def _script(on_full: str) -> str:
+    return "tasks/enqueue_shedding" if on_full.startswith("shed") else "tasks/enqueue"
+
+
+def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[EnqueueResult]]:
+    """Enqueue up to 500 tasks of one shard, with equal `TaskTemplate.batch_key`, in one call.
+
+    on_full: "reject" enqueues all or none, and the reply raises QueueFull; "wait" enqueues as many
+        as fit and marks the rest `no_room`.
+    """
+    args: list[Argument] = [_mode(on_full, requests[0].template)]
+    template, mailbox, count, count_index = None, "", 0, 0
+    for request in requests:
+        if request.template is not template or request.mailbox != mailbox:
+            template, mailbox = request.template, request.mailbox
+            args += template.group_args
+            count, count_index = 0, len(args) + 1
+            args += (mailbox, 0)
+        count += 1
+        args[count_index] = count
+        args += (request.id, request.args)
+    call = Call(
+        _script(on_full),
+        shard_of(requests[0].id),
+        tuple(args),
+        lambda reply: _read_all(reply, requests),
+    )
+    if not requests[0].template.durable:
+        return call
+    return replicated(call, lambda results, replica: [_confirm(one, replica) for one in results])
+
+
+def _read_all(reply: Any, requests: Sequence[TaskRequest]) -> list[EnqueueResult]:
+    if reply[0] == b"full":
+        raise queue_full_error(reply)
+    if reply.count(b"+") == len(requests):
+        return [EnqueueResult(request.id) for request in requests]
+    return [_read_one(request, answer) for request, answer in zip(requests, reply[1:], strict=True)]
+
+
+def queue_full_error(reply: Any) -> QueueFull:
+    """The error for a refusal by tasks/enqueue."""
+    name, depth, max_backlog = reply[1].decode(), int(reply[2]), int(reply[3])
+    size, max_bytes = int(reply[4]), int(reply[5])
+    limit = f"{depth} of {max_backlog} tasks" if max_backlog else f"{size:,} of {max_bytes:,} bytes"
+    return QueueFull(
+        f"Queue {name!r} is full: {limit} are waiting. Try again in about {RETRY_AFTER_S:g} s, add "
+        "workers, or raise its limit with `coordq queue set`.",
+        queue=name,
+        depth=depth,
+        max_backlog=max_backlog,
+        bytes=size,
+        retry_after=RETRY_AFTER_S,
+    )
+
+
+def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
+    if reply == b"+":
+        return EnqueueResult(request.id)
+    if reply == b"-":
+        return EnqueueResult(request.id, created=False, no_room=True)
+    if reply == b"!":
+        return EnqueueResult(request.id, shed=True)
+    if reply[:1] != b"=":
+        raise CoordqError(
+            f"tasks/enqueue answered {reply!r}, which this version does not know.",
+            code="script-error",
+        )
+    return EnqueueResult(reply[1:].decode(), created=False)
+
+
+def check_replicated(results: Sequence[EnqueueResult]) -> None:
+    """Raise NotReplicated for tasks that no replica has confirmed."""
+    ids = [result.id for result in results if result.unconfirmed and not result.no_room]
+    if not ids:
+        return
+    tasks = f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks"
+    raise NotReplicated(
+        f"No replica confirmed {tasks} within {WAIT_S:g} s. The primary has it, and "
+        "it will run unless the primary is lost before a replica has caught up. Go on, or enqueue "
+        "it again with the same id or unique key, which has no second effect.",
+        ids=ids,
+    )
+
+
+def check_duplicate(request: TaskRequest, result: EnqueueResult) -> None:
+    """Raise DuplicateTask if the request asks for that and its unique key was held."""
+    if result.created or result.no_room or not request.template.reject_duplicate:
+        return
+    raise DuplicateTask(
+        f"Task {result.id} already holds this unique key for {request.template.spec.name!r}. "
+        'Wait for it, or enqueue with on_duplicate="return" to get its handle.',
+        id=result.id,
+    )

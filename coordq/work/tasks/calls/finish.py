@@ -1,0 +1,84 @@
+"""Commits the outcomes of runs, and claims the next tasks in the same round trip."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.wording import format_decimal
+from coordq.engine.call import Argument, Call
+from coordq.work.tasks.calls.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
+
+OUTCOMES_MAX: Final = 200
+LETTERS: Final = {
+    "succeeded": "s",
+    "retry": "t",
+    "failed": "f",
+    "snooze": "z",
+    "release": "l",
+    "cancelled": "c",
+    "suspend": "p",
+    "rate-limited": "k",
+    "reroute": "h",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TaskOutcome:
+    """How one run of a task ended."""
+
+    kind: str
+    """succeeded, retry, failed (a dead letter), snooze, release (back to the front of its ready
+    list), cancelled or suspend (it waits, and holds no slot). Snooze, release and suspend do not
+    count as an attempt. rate-limited is a snooze that also pauses a limit for the whole fleet;
+    `body` names the limit. reroute is a snooze that workers of one code version may cut short;
+    `body` is an error that names it in "rerouted_to"."""
+    id: str
+    fence: int
+    body: bytes = b""
+    """JSON: the result, or the error as {"type", "message", "traceback", "reason"}; for suspend
+    what it waits for: {"kind": "tasks" | "approval" | "signal" | "time", "key", "ids", "name"}."""
+    delay_ms: int = 0
+    """For retry, snooze and rate-limited the delay; for suspend the timeout, 0 for none, or how
+    long a wait for a time takes."""
+    units: float | None = None
+    """What the run cost, in units of budgets; None: the cost that the task declared."""
+
+
+@dataclass(frozen=True, slots=True)
+class FinishResult:
+    """The answers to the outcomes, and the tasks that were claimed."""
+
+    verdicts: tuple[str, ...]
+    """One per outcome. "ok"; "duplicate": the same claim committed one before; "stale": refused,
+    since the claim is lost; "dependency-cycle" or "senseless-wait": the task is a dead letter
+    instead of suspended."""
+    claimed: ClaimResult
+
+
+def finish(
+    shard: int, outcomes: Sequence[TaskOutcome], request: ClaimRequest | None = None
+) -> Call[FinishResult]:
+    """Commit up to 200 outcomes, and claim what `request` asks for.
+
+    Repeating the call has no second effect.
+    """
+    args: list[Argument] = list((request or NO_CLAIM).args)
+    for outcome in outcomes:
+        letter = LETTERS[outcome.kind]
+        args += (
+            letter if outcome.units is None else f"{letter} {format_decimal(outcome.units)}",
+            f"{outcome.id}|{outcome.fence}",
+            outcome.delay_ms,
+            outcome.body,
+        )
+    return Call("tasks/finish", shard, tuple(args), _read)
+
+
+def _read(reply: Any) -> FinishResult:
+    verdicts, *claimed = reply
+    return FinishResult(
+        tuple(verdict.decode() for verdict in verdicts),
+        read_claim_result(*claimed),
+    )

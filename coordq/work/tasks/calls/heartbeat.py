@@ -1,0 +1,217 @@
+"""Heartbeats of workers, and ways to take back or give back their claims."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.engine import keys
+from coordq.engine.call import Argument, Call
+from coordq.engine.schema import read_time
+from coordq.work.tasks.calls.claim import LEASE_MS
+
+INFO_LEASES: Final = 3
+"""Redis keeps a worker's info for so many leases without a beat; `tasks/heartbeat` has the same
+number."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatRequest:
+    """What a worker sends with each heartbeat."""
+
+    worker: str
+    members: tuple[str, ...] = ()
+    """The claims that it holds, `id|fence`, at most 1,000."""
+    info: bytes = b""
+    """JSON about the worker; empty: unchanged."""
+    lease_ms: int = LEASE_MS
+    may_join: bool = True
+    """Whether the worker may join the fleet: if Redis does not know it, `info` registers it.
+    Otherwise the reply says that it is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatReply:
+    """Redis's reply to a heartbeat."""
+
+    known: bool
+    """False: the worker was declared dead and removed; it has to join with its next heartbeat."""
+    lease_expires_in_ms: int | None
+    """Time until the next lease on the shard expires, whoever holds it; None: nothing is
+    claimed."""
+    lost: tuple[str, ...]
+    """Claims that are no longer held: stop their runs, since their outcomes would be refused."""
+    cancelled: tuple[str, ...]
+    """Claims whose tasks were cancelled."""
+    now_ms: int
+    """The time, by Redis's clock."""
+
+    @property
+    def has_expired_leases(self) -> bool:
+        """Whether a lease on the shard has expired: call `reclaim_expired`."""
+        return self.lease_expires_in_ms is not None and self.lease_expires_in_ms <= 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReclaimResult:
+    """What one call took back."""
+
+    count: int
+    """How many claims."""
+    grace_ms: int
+    """> 0: nothing is taken back for so long, because Redis was unreachable."""
+    lease_expires_in_ms: int | None = None
+    """Time until the next lease expires, or may be taken back; None: nothing is claimed."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReleasedPage:
+    """One page of the claims of a dead worker."""
+
+    cursor: int
+    """Where the next page begins; 0: there is none."""
+    count: int
+    """How many claims were released."""
+
+
+def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
+    """Send one heartbeat. It extends the leases of all claims that are still held."""
+
+    def read(reply: Any) -> HeartbeatReply:
+        known, expires_in_ms, lost, cancelled, now_ms = reply
+        return HeartbeatReply(
+            known != 0,
+            expires_in_ms,
+            tuple(member.decode() for member in lost),
+            tuple(member.decode() for member in cancelled),
+            now_ms,
+        )
+
+    joins = "1" if request.may_join else ""
+    args: tuple[Argument, ...] = (
+        request.worker,
+        request.lease_ms,
+        request.info,
+        joins,
+        *request.members,
+    )
+    return Call("tasks/heartbeat", shard, args, read)
+
+
+@dataclass(frozen=True, slots=True)
+class BriefHeartbeatReply:
+    """Redis's reply to a brief heartbeat. Unless it is `ok`, a full `heartbeat` must follow."""
+
+    ok: bool
+    """The worker is registered; and, if asked for, its info exists, and no task is cancelled and no
+    lease expired."""
+    claims_missing: bool = False
+    """Some of the claims are lost."""
+    detailed: bool = False
+    """Whether the two fields below, and the checks above, were asked for."""
+    lease_expires_in_ms: int | None = None
+    """As in `HeartbeatReply`."""
+    now_ms: int = 0
+
+
+def brief_heartbeat(
+    root: str, request: HeartbeatRequest, now_ms: int, *, detailed: bool = False
+) -> list[tuple[Argument, ...]]:
+    """A heartbeat as plain commands instead of a script, with only what is needed every time.
+
+    XX: a worker that was declared dead, and a lost claim, do not come back by it. GT: an older time
+    replaces no later one.
+
+    detailed: also renew the info, and ask for the next lease that expires, for cancelled tasks and
+        for the time.
+    now_ms: Redis's time, or a little less, never more. Read the replies with `read_brief_reply`.
+    """
+    worker_renewal: tuple[Argument, ...] = (
+        *("ZADD", keys.workers(root), "XX", "GT", "CH"),
+        *(now_ms, request.worker),
+    )
+    lease_renewal: list[Argument] = ["ZADD", keys.lease(root), "XX", "GT", "CH"]
+    for member in request.members:
+        lease_renewal += [now_ms + request.lease_ms, member]
+    commands = [worker_renewal, tuple(lease_renewal)] if request.members else [worker_renewal]
+    if not detailed:
+        return commands
+    info, keep_ms = keys.worker(root, request.worker), request.lease_ms * INFO_LEASES
+    info_renewal: tuple[Argument, ...] = ("PEXPIRE", info, keep_ms)
+    if request.info:
+        info_renewal = ("SET", info, request.info, "XX", "PX", keep_ms)
+    oldest = ("ZRANGE", keys.lease(root), 0, 0, "WITHSCORES")
+    return [*commands, info_renewal, oldest, ("EXISTS", keys.cancels(root)), ("TIME",)]
+
+
+def read_brief_reply(
+    request: HeartbeatRequest, replies: Sequence[Any] | None
+) -> BriefHeartbeatReply:
+    """Read the replies to `brief_heartbeat`; None: they were refused, or never came."""
+    if replies is None or replies[0] != 1:
+        return BriefHeartbeatReply(ok=False)
+    count = len(request.members)
+    short = bool(count) and replies[1] < count
+    status = replies[2 if count else 1 :]
+    if not status:
+        return BriefHeartbeatReply(ok=True, claims_missing=short)
+    info_renewed, oldest, cancels, redis_time = status
+    now_ms = read_time(redis_time)
+    expires_in_ms = math.ceil(float(oldest[1]) - now_ms) if oldest else None
+    ok = bool(info_renewed) and not cancels and (expires_in_ms is None or expires_in_ms > 0)
+    return BriefHeartbeatReply(
+        ok, short, detailed=True, lease_expires_in_ms=expires_in_ms, now_ms=now_ms
+    )
+
+
+def unregister_worker(shard: int, worker: str) -> Call[bool]:
+    """Unregister a worker that ends as planned. The reply is whether it was registered."""
+    return Call("tasks/unregister_worker", shard, (worker,), lambda reply: reply == 1)
+
+
+def reclaim_expired(
+    shard: int, *, limit: int = 100, epoch: int | None = None
+) -> Call[ReclaimResult]:
+    """Take back claims whose lease has expired.
+
+    epoch: the leader's; None for workers. Raises StaleEpoch when it is over.
+    """
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, limit)
+    return Call("tasks/reclaim_expired", shard, args, lambda reply: ReclaimResult(*reply))
+
+
+def release_worker_claims(
+    shard: int, worker: str, *, cursor: int = 0, reason: str = "crash", epoch: int | None = None
+) -> Call[ReleasedPage]:
+    """Release all claims of a dead worker, one page per call.
+
+    cursor: 0 first, then the one of the last page. reason: as for `release`.
+    epoch: the leader's; None for others. Raises StaleEpoch when it is over.
+    """
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, cursor, reason)
+    return Call(
+        "tasks/release_worker_claims",
+        shard,
+        args,
+        lambda reply: ReleasedPage(int(reply[0]), reply[1]),
+    )
+
+
+def release(
+    shard: int,
+    claim_keys: Sequence[str],
+    *,
+    claimants: Sequence[str] = (),
+    reason: str = "shutdown",
+) -> Call[tuple[str, ...]]:
+    """Release claims before their lease ends. The reply names those that were still held.
+
+    claimants: also release what these were granted last, whether or not they received it.
+    reason: "shutdown", or "crash", which counts as a crash of the task.
+    """
+    args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
+    return Call(
+        "tasks/release", shard, args, lambda reply: tuple(member.decode() for member in reply)
+    )

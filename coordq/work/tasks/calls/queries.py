@@ -1,0 +1,191 @@
+"""Calls that read tasks: one, many, or those that have just ended."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.base.json_fields import parse_object
+from coordq.engine.call import Call, chunks
+from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.work.limits.calls import LimitWait, read_limit_wait
+from coordq.work.tasks.model import (
+    Task,
+    TaskState,
+    read_task,
+    task_not_found,
+    unrecognized_record,
+    unrecognized_task,
+)
+from coordq.work.tasks.queues.calls import Queue, read_queue
+
+PAGE_MAX: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class TenantPosition:
+    """How soon the tenant of a ready task has its next turn."""
+
+    weight: float
+    total_weight: float
+    """The sum over all tenants that wait there, this one included."""
+    ahead: int
+    """How many tenants come before it."""
+    tenants: int
+    """How many tenants wait there, this one included."""
+
+    @property
+    def share(self) -> float:
+        """Its share of all turns, from 0 to 1."""
+        return self.weight / self.total_weight
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionStatus:
+    """For whom the record of an ended task is kept."""
+
+    holders: int = 0
+    """How many tasks need it."""
+    first_holder: str = ""
+    purged: bool = False
+    """Whether it is deleted as soon as it is not needed."""
+    outcome_only: bool = False
+    """Whether it has released the tasks that it needed, and so cannot run again."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskDetails:
+    """A task and its surroundings: all that `explain` needs."""
+
+    task: Task
+    queue: Queue
+    """The queue, as far as it is on the task's shard."""
+    expires_in_ms: int | None
+    """Time left until its queue timeout; None: it has none."""
+    total_left_ms: int | None
+    """Time left until its total timeout; None: it has none."""
+    tenant_position: TenantPosition | None = None
+    """Only for a ready task with a tenant."""
+    limit_wait: LimitWait | None = None
+    """Only for a ready task that a limit keeps from starting."""
+    slots_kept_ms: int | None = None
+    """How long a ready task keeps the limit slots of its last run; None: it holds none."""
+    retention: RetentionStatus = RetentionStatus()
+
+
+def check_task_id(task_id: object) -> str:
+    """Return `task_id` if it has the form of an id. Raises TaskNotFound if not."""
+    if isinstance(task_id, str) and is_id(task_id):
+        return task_id
+    raise TaskNotFound(
+        f"{task_id!r} is not a task id: ids are 22 characters of 0-9 and a-v.", id=task_id
+    )
+
+
+def get_task(task_id: str) -> Call[TaskDetails]:
+    """Read everything about one task. The reply raises TaskNotFound, UnrecognizedData."""
+    check_task_id(task_id)
+
+    def read(reply: Any) -> TaskDetails:
+        if not reply:
+            raise task_not_found(task_id)
+        if len(reply) == 1:
+            raise unrecognized_record(task_id, reply[0])
+        record, args, progress, lease_left, due_in, position, fields, expires, total = reply[:9]
+        task = read_task(
+            task_id,
+            record,
+            args=args,
+            progress=parse_object(progress) or None if progress else None,
+            position=None if position in {None, -1} else position,
+            lease_left_ms=lease_left,
+            due_in_ms=due_in,
+        )
+        waits = (_tenant_position(reply[10]), read_limit_wait(reply[11]), reply[12])
+        queue = read_queue(task.queue, fields, -1)
+        return TaskDetails(task, queue, expires, total, *waits, _retention_status(reply[13]))
+
+    return Call("tasks/get_task", shard_of(task_id), (task_id,), read)
+
+
+def _retention_status(reply: Any) -> RetentionStatus:
+    flags, holders, first = reply or (b"", 0, b"")
+    return RetentionStatus(holders, first.decode(errors="replace"), b"p" in flags, b"e" in flags)
+
+
+def _tenant_position(reply: Any) -> TenantPosition | None:
+    if not reply:
+        return None
+    weight, weights, before, tenants = reply
+    return TenantPosition(float(weight), float(weights), before, tenants)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskPage:
+    """Some tasks of one shard."""
+
+    tasks: tuple[Task, ...]
+    scanned: int
+    """How many entries were examined; 0: the end of the list."""
+
+
+def list_tasks(
+    shard: int, state: TaskState, *, queue: str = "", offset: int = 0, limit: int = 100
+) -> Call[TaskPage]:
+    """List the tasks of one state: ready ones in the order of their start, ended ones newest first.
+
+    Of waiting and suspended ones, the members of flows come first, flow by flow.
+    """
+
+    def read(reply: Any) -> TaskPage:
+        pairs = zip(reply[1::2], reply[2::2], strict=True)
+        return TaskPage(
+            tuple(_read_listed(key.decode(errors="replace"), record) for key, record in pairs),
+            int(reply[0]),
+        )
+
+    return Call(
+        "tasks/list_tasks", shard, (state.letter, queue, offset, min(limit, PAGE_MAX)), read
+    )
+
+
+def _read_listed(task_id: str, record: bytes) -> Task:
+    try:
+        return read_task(task_id, record)
+    except UnrecognizedData:
+        return unrecognized_task(task_id, record)
+
+
+def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[Task | None]]:
+    """Return the tasks that have ended, and None for each of the others.
+
+    mailbox: receives the others when they end; see `read_completion`.
+    ids: up to 500 of one shard. The reply raises TaskNotFound.
+    """
+
+    def read(reply: Any) -> list[Task | None]:
+        return [_read_if_ended(task_id, record) for task_id, record in zip(ids, reply, strict=True)]
+
+    return Call("tasks/notify_on_completion", shard_of(ids[0]), (mailbox, *ids), read)
+
+
+def _read_if_ended(task_id: str, record: bytes | None) -> Task | None:
+    if record is None:
+        raise task_not_found(task_id)
+    return read_task(task_id, record) if record else None
+
+
+def read_completion(entry: bytes) -> tuple[str, Task]:
+    """Read an entry of a mailbox: the id of a task that ended, and the task."""
+    task_id, _, record = entry.partition(b"\n")
+    return task_id.decode(), read_task(task_id.decode(), record)
+
+
+def by_shard(ids: Sequence[str]) -> list[list[str]]:
+    """Groups ids by shard, at most 500 in a group, as the Lua scripts take them."""
+    groups: dict[int, list[str]] = {}
+    for task_id in ids:
+        groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)
+    return [list(chunk) for group in groups.values() for chunk in chunks(group)]

@@ -1,0 +1,82 @@
+"""The read-only mode of a fleet: no task is accepted or started, running tasks go on."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.engine.call import Call
+
+TTL_MS: Final = 10_000
+"""Read-only mode that a leader sets expires after this time unless the leader renews it."""
+_WHITESPACE: Final = re.compile(r"\s+")
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOnlyMode:
+    """Who made the fleet read-only, when and why."""
+
+    by_operator: bool
+    who: str
+    since_ms: int
+    reason: str
+    no_majority: bool = False
+    """Whether it was set because the voters of the consensus store do not answer."""
+
+    @property
+    def role(self) -> str:
+        """What `who` is, for a sentence."""
+        if self.no_majority:
+            return "a process of the fleet"
+        return "an operator" if self.by_operator else "the leader"
+
+    def to_json(self) -> dict[str, Any]:
+        """The fields, with the flags as `by`: "operator", "leader" or "voters"."""
+        automatic = "voters" if self.no_majority else "leader"
+        return {
+            "by": "operator" if self.by_operator else automatic,
+            "who": self.who,
+            "since_ms": self.since_ms,
+            "reason": self.reason,
+        }
+
+
+def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
+    """Parse STRING `read-only`; None when the fleet is not read-only."""
+    if text is None:
+        return None
+    words = text.decode(errors="replace").split(" ", 3)
+    kind, since_ms, who, reason = (*words, "", "", "", "")[:4]
+    return ReadOnlyMode(
+        kind == "operator",
+        who,
+        int(since_ms) if since_ms.isdecimal() else 0,
+        reason,
+        kind == "voters",
+    )
+
+
+def set_read_only(shard: int, *, by: str, reason: str, epoch: int | None = None) -> Call[bool]:
+    """Make a shard read-only; true when it was not before.
+
+    epoch: a leader's, which has to repeat the call within TTL_MS. None for an operator, whose
+    read-only mode lasts until it is ended. Raises StaleEpoch.
+    """
+    is_leader = epoch is not None
+    args = (
+        epoch if epoch is not None else "",
+        TTL_MS if is_leader else 0,
+        _WHITESPACE.sub("-", by) or "-",
+        " ".join(reason.split()),
+    )
+    return Call("tasks/set_read_only", shard, args, lambda reply: reply == 1)
+
+
+def end_read_only(shard: int, *, epoch: int | None = None) -> Call[bool]:
+    """End the read-only mode of a shard; true when it was read-only.
+
+    A leader ends only what a leader has set. Raises StaleEpoch.
+    """
+    args = (epoch if epoch is not None else "", "off", "-", "")
+    return Call("tasks/set_read_only", shard, args, lambda reply: reply == 1)

@@ -1,0 +1,62 @@
+"""Calls for what a running task stores: its checkpoint, its progress and its log lines."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, Final
+
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+
+
+def checkpoint(claim_key: str, state: bytes) -> Call[bool]:
+    """Save `state`, JSON of at most 1 MiB, for later runs.
+
+    claim_key: `id|fence` of the claim. Each call replaces the checkpoint before it. The reply is
+        False when the claim is lost.
+    """
+    return Call(
+        "tasks/checkpoint", shard_of(claim_key), (claim_key, state), lambda reply: reply == 1
+    )
+
+
+def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes]]]:
+    """Read what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
+
+    Only needed for tasks whose claim says so (`Claim.saved`).
+    """
+
+    def read(reply: Any) -> list[dict[str, bytes]]:
+        return [
+            {name.decode(): text for name, text in zip(flat[::2], flat[1::2], strict=True)}
+            for flat in reply
+        ]
+
+    return Call("tasks/get_checkpoints", shard, tuple(ids), read)
+
+
+LINES_MAX: Final = 200
+LINE_MAX: Final = 4096
+"""Characters of one log line; the rest is cut off, and a note says so."""
+
+
+def clip(line: str) -> str:
+    """Cut `line` to the length that the log stores."""
+    if len(line) <= LINE_MAX:
+        return line
+    return f"{line[:LINE_MAX]}... ({len(line) - LINE_MAX} more characters)"
+
+
+def append_output(
+    claim_key: str, *, progress: dict[str, Any] | None = None, lines: Sequence[str] = ()
+) -> Call[bool]:
+    """Store progress and up to 200 log lines. The reply is False when the claim is lost."""
+    text = json.dumps(progress, separators=(",", ":")) if progress is not None else ""
+    clipped = [clip(line).encode(errors="replace") for line in lines]
+    return Call(
+        "tasks/append_output",
+        shard_of(claim_key),
+        (claim_key, text, *clipped),
+        lambda reply: reply == 1,
+    )

@@ -1,0 +1,122 @@
+"""Exceptions that a handler raises to say what should happen next.
+
+They are no errors, and are not logged as such. A `before_run` hook or a dependency may raise them
+too, before the handler starts. Only the context raises `Suspended`, when something that the handler
+waits for has not happened yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Final
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number
+from coordq.errors import InvalidOption
+
+WAIT_MAX_S: Final = 366 * 86_400.0
+
+
+def _to_seconds(name: str, value: object) -> float:
+    """Convert to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
+    number = value.total_seconds() if isinstance(value, timedelta) else value
+    if not is_number(number):
+        raise InvalidOption(
+            f"{name}({value!r}): expected a number of seconds.", code="invalid-time", value=value
+        )
+    if not 0 <= number <= WAIT_MAX_S:
+        raise InvalidOption(
+            f"{name}({value!r}): must lie between 0 and {WAIT_MAX_S:.0f} seconds.",
+            code="invalid-time",
+            value=value,
+        )
+    return float(number)
+
+
+def _check_text(name: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise InvalidOption(f"{name} reason {value!r} is not text.", option="reason")
+    return value
+
+
+class ControlException(Exception):
+    """Base class of the exceptions that control a task."""
+
+
+class Retry(ControlException):
+    """Try the task again `after` seconds (or a timedelta); None: after its backoff.
+
+    This counts as an attempt. If it was the last one, the task becomes a dead letter.
+    """
+
+    def __init__(self, after: float | timedelta | None = None, reason: str = "") -> None:
+        self.after = None if after is None else _to_seconds("Retry", after)
+        self.reason = _check_text("Retry", reason)
+        super().__init__(self.reason or "the handler asked for another attempt")
+
+
+class Snooze(ControlException):
+    """Run the task again in `seconds` (or a timedelta). This does not count as an attempt."""
+
+    def __init__(self, seconds: float | timedelta) -> None:
+        self.seconds = _to_seconds("Snooze", seconds)
+        super().__init__(f"snoozed for {self.seconds:g} s")
+
+
+class RateLimited(ControlException):
+    """Another service asks for fewer requests: try again in `retry_after` seconds (or a timedelta).
+
+    This does not count as an attempt. key: a limit, such as `openai` or `openai:gpt-4`, that is
+    paused for the whole fleet meanwhile; by default the first one that the task names. Raises
+    InvalidOption (invalid-time), InvalidInput (invalid-name).
+    """
+
+    def __init__(self, retry_after: float | timedelta, key: str = "") -> None:
+        self.seconds = _to_seconds("RateLimited", retry_after)
+        self.key = _check_text("RateLimited", key)
+        if key:
+            check_name("limit", self.key.partition(":")[0])
+        super().__init__(f"rate limited for {self.seconds:g} s{key and ': ' + key}")
+
+
+class Reject(ControlException):
+    """Make the task a dead letter at once, with this `reason`."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = _check_text("Reject", reason)
+        super().__init__(self.reason)
+
+
+class Suspended(BaseException):
+    """Ends the run; the handler runs again from its start when what it waits for has happened.
+
+    `ctx.wait_for` and similar methods raise it. It is no Exception, so that `except Exception` does
+    not catch it. Do not raise or catch it yourself.
+    """
+
+    def __init__(
+        self,
+        kind: str,
+        key: str,
+        *,
+        ids: Sequence[str] = (),
+        name: str = "",
+        timeout: float | timedelta | None = None,
+        question: str = "",
+        occurrence: int = 1,
+    ) -> None:
+        self.kind = kind
+        """tasks, approval, signal or time."""
+        self.key = key
+        """The name of this wait within the task, for people."""
+        self.occurrence = occurrence
+        """Its number among the waits of the task that ask the same, from 1."""
+        self.id = f"{question}#{occurrence}" if question else key
+        """Its result is stored under this, see `work/handlers/wait_state.py`."""
+        self.ids = tuple(ids)
+        self.name = name
+        """Of a signal."""
+        self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)
+        """None: no timeout."""
+        super().__init__(f"suspended until its {kind} {key!r}")

@@ -1,0 +1,1 @@
+"""Tasks that have used up their retries: `client.dead_letters`."""

@@ -1,0 +1,37 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.events()`: what happened in a namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coordq.engine import keys
+from coordq.engine.call import BLOCK_S, PAGE, Argument
+from coordq.engine.schema import read_time
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.events.model import Event, read_entry
+
+
+def read_events(engine: Engine, after: str, *, follow: bool) -> Iterator[Event]:
+    """Yields the events of all shards after a position, and with `follow` waits for more."""
+    start = str(read_time(engine.execute(0, "TIME"))) if after == "$" else after
+    positions = dict.fromkeys(range(engine.shards), start)
+    block_s = BLOCK_S / engine.shards if follow else 0.0
+    while True:
+        found = False
+        for shard, position in positions.items():
+            for event in _read_page(engine, shard, position, block_s):
+                positions[shard], found = event.at, True
+                yield event
+        if not (found or follow):
+            return
+
+
+def _read_page(engine: Engine, shard: int, after: str, block_s: float) -> list[Event]:
+    """Reads up to 500 events of a shard, and waits up to `block_s` for the first."""
+    key = keys.events(keys.root(engine.namespace, shard))
+    block: tuple[Argument, ...] = ("BLOCK", int(block_s * 1000)) if block_s else ()
+    words = ("XREAD", "COUNT", PAGE, *block, "STREAMS", key, after)
+    reply = engine.execute(shard, *words, timeout_s=block_s)
+    entries = reply[0][1] if reply else []
+    return [event for entry in entries for event in read_entry(shard, entry)]

@@ -1,0 +1,268 @@
+"""What a task is, and which changes of state are possible.
+
+`NEXT` says which event leads from which state to which. `lua/lib` carries the transitions out, and
+`tests/work/tasks/test_states.py` compares the two. Only the scripts write a task's record;
+lua/lib/record.lua describes its four lines.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, ClassVar, Final
+
+from coordq.base.ids import created_ms
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
+from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
+
+
+class TaskState(StrEnum):
+    """The state of a task."""
+
+    WAITING = "waiting"
+    SCHEDULED = "scheduled"
+    READY = "ready"
+    RUNNING = "running"
+    SUSPENDED = "suspended"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+    @property
+    def letter(self) -> str:
+        """The letter that stands for the state in records."""
+        return _LETTERS[self]
+
+    @property
+    def ended(self) -> bool:
+        """Whether the task is over: nothing more happens to it by itself."""
+        return self in TERMINAL
+
+
+_LETTERS: Final = {
+    TaskState.WAITING: "w",
+    TaskState.SCHEDULED: "d",
+    TaskState.READY: "q",
+    TaskState.RUNNING: "r",
+    TaskState.SUSPENDED: "p",
+    TaskState.SUCCEEDED: "s",
+    TaskState.FAILED: "f",
+    TaskState.CANCELLED: "c",
+}
+BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
+TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
+
+NEXT: Final[dict[TaskState, dict[str, TaskState]]] = {
+    TaskState.WAITING: {
+        "unblock": TaskState.READY,
+        "delay": TaskState.SCHEDULED,
+        "wait": TaskState.SUSPENDED,
+        "skip": TaskState.CANCELLED,
+        "parent-failed": TaskState.CANCELLED,
+        "cancel": TaskState.CANCELLED,
+        "overrun": TaskState.FAILED,
+    },
+    TaskState.SCHEDULED: {
+        "promote": TaskState.READY,
+        "elapse": TaskState.SUCCEEDED,
+        "requeue": TaskState.READY,
+        "cancel": TaskState.CANCELLED,
+        "expire": TaskState.FAILED,
+        "overrun": TaskState.FAILED,
+    },
+    TaskState.READY: {
+        "claim": TaskState.RUNNING,
+        "cancel": TaskState.CANCELLED,
+        "expire": TaskState.FAILED,
+        "overrun": TaskState.FAILED,
+        "shed": TaskState.FAILED,
+    },
+    TaskState.RUNNING: {
+        "succeed": TaskState.SUCCEEDED,
+        "retry": TaskState.SCHEDULED,
+        "snooze": TaskState.SCHEDULED,
+        "release": TaskState.READY,
+        "crash": TaskState.READY,
+        "reclaim": TaskState.READY,
+        "suspend": TaskState.SUSPENDED,
+        "fail": TaskState.FAILED,
+        "poison": TaskState.FAILED,
+        "cancelled": TaskState.CANCELLED,
+    },
+    TaskState.SUSPENDED: {
+        "resume": TaskState.READY,
+        "approve": TaskState.SUCCEEDED,
+        "signal": TaskState.SUCCEEDED,
+        "reject": TaskState.FAILED,
+        "time-out": TaskState.FAILED,
+        "cancel": TaskState.CANCELLED,
+        "overrun": TaskState.FAILED,
+    },
+    TaskState.SUCCEEDED: {"requeue": TaskState.READY},
+    TaskState.FAILED: {"requeue": TaskState.READY},
+    TaskState.CANCELLED: {"requeue": TaskState.READY},
+}
+"""State -> event -> next state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Task(JSONFields):
+    """A task at the moment when it was read."""
+
+    JSON_HIDDEN: ClassVar = ("spec", "raw")
+    JSON_PROPERTIES: ClassVar = ("priority", "max_attempts")
+
+    id: str
+    name: str
+    queue: str
+    state: TaskState
+    version: int
+    """Increases with every transition."""
+    fence: int
+    """Fencing token of the current claim, or of the last one that committed an outcome; 0: none."""
+    attempt: int
+    """How often it was tried, the current run included."""
+    crashes: int
+    """How often a worker died while running it."""
+    spec: TaskSpec
+    created_ms: int
+    since_ms: int
+    """When it entered its state, by Redis's clock; its creation until the first transition."""
+    worker: str | None
+    cancel_requested: bool
+    args: dict[str, Any] | None
+    """None when they were not fetched."""
+    result: Any = None
+    """What the handler returned, once the task has succeeded."""
+    error: dict[str, Any] | None = None
+    """The last error: type, message, traceback, reason."""
+    progress: dict[str, Any] | None = None
+    position: int | None = None
+    """How many tasks are before it in its ready list; None when it is not ready or far back."""
+    lease_left_ms: int | None = None
+    due_in_ms: int | None = None
+    raw: str | None = field(default=None, repr=False)
+    """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
+
+    @property
+    def priority(self) -> str:
+        """critical, high, normal or low."""
+        return self.spec.priority
+
+    @property
+    def max_attempts(self) -> int:
+        """How often it may be tried, unless the definition of its handler says otherwise."""
+        return self.spec.max_attempts or MAX_ATTEMPTS
+
+    @property
+    def reason(self) -> str | None:
+        """Why it failed or was cancelled, in one word."""
+        return None if self.error is None else self.error.get("reason")
+
+    def to_json(self) -> dict[str, Any]:
+        """All fields, and what the task's options say about routing and its schedule."""
+        return {
+            **JSONFields.to_json(self),
+            "role": self.spec.role or None,
+            "capabilities": list(self.spec.capabilities),
+            "estimate_ms": self.spec.estimate_ms or None,
+            "schedule": self.spec.schedule or None,
+            "occurrence_ms": self.spec.occurrence_ms or None,
+        }
+
+
+def _int_at(fields: list[str], index: int) -> int:
+    return int(fields[index]) if len(fields) > index and fields[index] else 0
+
+
+def _text_at(fields: list[str], index: int) -> str:
+    return fields[index] if len(fields) > index and fields[index] else "-"
+
+
+def _json(text: bytes) -> Any:
+    return read_json(text) if text else None
+
+
+def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra: Any) -> Task:
+    """Read a task's record. Raises UnrecognizedData when coordq did not write it.
+
+    args: the arguments, when they are stored apart from the record.
+    """
+    try:
+        return _read_task(task_id, record, args, extra)
+    except READ_ERRORS as error:
+        raise unrecognized_record(task_id, record) from error
+
+
+def task_not_found(task_id: str) -> TaskNotFound:
+    """The error for an id that no record belongs to."""
+    return TaskNotFound(
+        f"There is no task {task_id}: it never existed, or its record has expired.", id=task_id
+    )
+
+
+def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
+    """The error for a record that coordq did not write."""
+    start = f": {record[:60]!r}" if record else ""
+    return UnrecognizedData(
+        f"The record of task {task_id} was not written by coordq{start}. Delete it with "
+        f"`coordq queue dead-letter purge {task_id}`.",
+        id=task_id,
+    )
+
+
+def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str, Any]) -> Task:
+    status, spec_line, inline, *rest = record.split(b"\n", 3)
+    fields = status.decode().split(" ")
+    state = BY_LETTER[fields[0][0]]
+    spec = read_spec(spec_line)
+    outcome = _json(rest[0]) if rest else None
+    arguments = inline if inline != b"@" else args
+    worker = _text_at(fields, 5)
+    return Task(
+        id=task_id,
+        name=spec.name,
+        queue=spec.queue,
+        state=state,
+        version=int(fields[0][1:]),
+        fence=_int_at(fields, 1),
+        attempt=_int_at(fields, 2),
+        crashes=_int_at(fields, 3),
+        spec=spec,
+        created_ms=created_ms(task_id),
+        since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),
+        worker=None if worker == "-" else worker,
+        cancel_requested="x" in _text_at(fields, 7),
+        args=_json(arguments) if arguments is not None else None,
+        result=outcome if state is TaskState.SUCCEEDED else None,
+        error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),
+        **extra,
+    )
+
+
+def unrecognized_task(task_id: str, record: bytes) -> Task:
+    """The dead letter that stands for a record that coordq did not write."""
+    return Task(
+        id=task_id,
+        name="?",
+        queue="?",
+        state=TaskState.FAILED,
+        version=0,
+        fence=0,
+        attempt=0,
+        crashes=0,
+        spec=TaskSpec(queue="?", name="?"),
+        created_ms=0,
+        since_ms=0,
+        worker=None,
+        cancel_requested=False,
+        args=None,
+        error={
+            "type": "UnrecognizedData",
+            "message": "the record was not written by coordq",
+            "reason": "unrecognized-data",
+        },
+        raw=record.decode(errors="replace"),
+    )

@@ -1,0 +1,441 @@
+"""The options of a task: their meaning, their checks, and the cached templates made from them."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, fields, replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.ids import is_id
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, is_whole
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidOption
+from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
+from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_spec
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.backoff import Backoff
+
+DURATION_MAX_S: Final = 10 * 366 * 86400.0
+"""Ten years: a longer time means that somebody used the wrong unit."""
+ATTEMPTS_MAX: Final = 10_000
+HEADERS_MAX: Final = 4096
+CAPABILITIES_MAX: Final = 32
+ON_FULL: Final = ("wait", "reject", "shed", "force")
+ON_DUPLICATE: Final = {
+    "return": "",
+    "reject": "",
+    "throttle": "",
+    "replace": "r",
+    "debounce": "d",
+    "keep-last": "k",
+}
+"""Values of on_duplicate, as tasks/enqueue takes them."""
+DEBOUNCE_DELAYS_MAX: Final = 10
+"""A debounced task waits at most so many delays, unless `unique_for` says how long."""
+DURABILITY: Final = ("primary", "replica")
+
+Seconds = float | int | timedelta
+BatchKey = tuple[bool, bool]
+
+
+@dataclass(frozen=True, slots=True)
+class TaskOptions:
+    """Options of a task. Times are seconds or timedeltas."""
+
+    queue: str = "default"
+    priority: str = "normal"
+    """critical, high, normal or low. Tasks of low priority rise with age, so they wait longer, but
+    not for ever."""
+    delay: Seconds = 0
+    """Earliest start, from now."""
+    at: datetime | float | None = None
+    """Earliest start: an aware datetime, or seconds since 1970. Not with `delay`."""
+    unique: str | None = None
+    """A key that only one task may hold: until it ends, or for `unique_for`."""
+    unique_for: Seconds = 0
+    on_duplicate: str = "return"
+    """What happens when another task holds the key. return: the result is that task's handle.
+    reject: DuplicateTask. throttle: like return, for `unique_for` after the first task. replace: if
+    the holder has not started, it gets the new arguments. debounce: also, its `delay` begins again,
+    for at most `unique_for` in all. keep-last: like replace, and while one runs, one more waits for
+    its end, with the latest arguments."""
+    max_attempts: int | None = None
+    """How often it is tried; None: as the definition of its handler says, else three times."""
+    backoff: Backoff | None = None
+    timeout: Seconds = 0
+    """Of one run; 0: none."""
+    expires: Seconds = 0
+    """Queue timeout: if no worker starts it within this time, it becomes a dead letter. 0:
+    never."""
+    total_timeout: Seconds = 0
+    """From enqueueing to the end, all attempts included; 0: none."""
+    estimate: Seconds = 0
+    """How long a run is expected to take; 0: unknown. It limits nothing. Forecasts use it until a
+    task of this name has succeeded in a flow or plan."""
+    result_ttl: Seconds = RESULT_TTL_S
+    """How long the record is kept after success or cancellation."""
+    role: str = ""
+    capabilities: tuple[str, ...] = ()
+    """Only agents with this role and all these capabilities may run it."""
+    on_full: str = "wait"
+    """When the queue has reached its max_backlog: wait, reject (QueueFull), shed (drop the least
+    urgent task), or force."""
+    on_full_timeout: Seconds = 30
+    """How long `on_full="wait"` waits before it raises QueueFull."""
+    id: str | None = None
+    """The task's id, from coordq.new_id(): enqueueing the same id twice has no second effect."""
+    headers: Mapping[str, str] | None = None
+    """Short strings that travel with the task, such as a trace context."""
+    durability: str = "primary"
+    """replica: enqueueing returns when a replica has the task, or raises NotReplicated."""
+    force: bool = False
+    """Enqueue even while the fleet is read-only; the task starts when it no longer is."""
+    limits: tuple[str, ...] = ()
+    """Limits that it counts against, besides those of its queue, name and tenant: `openai`, or with
+    a key `openai:gpt-4`; see client.limits."""
+    cost: float = 1
+    """Units that it takes from budgets, until ctx.spend reports the real number."""
+    tenant: str | None = None
+    """On whose behalf it runs: tenants share a queue by weight."""
+
+    def __post_init__(self) -> None:
+        _check(self)
+
+    def merge(self, **changes: Any) -> TaskOptions:
+        """A copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
+        if not changes:
+            return self
+        _refuse_unknown(changes)
+        return replace(self, **changes)
+
+
+NAMES: Final = tuple(field.name for field in fields(TaskOptions))
+INSTEAD_OF: Final = {
+    "acks_late": "a task is always acknowledged after it has run",
+    "autoretry_for": "exceptions are retried by default; raise Reject to fail at once",
+    "bind": "give the handler a first parameter `ctx: Context`",
+    "countdown": "use 'delay'",
+    "eta": "use 'at'",
+    "max_retries": "use 'max_attempts', which counts the first attempt, too",
+    "quorum": "use client.verdicts.enqueue, or the name and options from Quorum.as_task",
+    "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
+    "soft_time_limit": "use 'timeout'",
+    "time_limit": "use 'timeout'",
+}
+"""Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
+
+
+def _refuse_unknown(given: Mapping[str, Any]) -> None:
+    for name in given:
+        if name not in NAMES:
+            hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
+            if name in INSTEAD_OF:
+                hint = f": {INSTEAD_OF[name]}."
+            raise InvalidOption(f"There is no option {name!r}{hint}", option=name)
+
+
+def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
+    """Convert a length of time to seconds.
+
+    Raises InvalidOption (invalid-time) when it makes no sense.
+    """
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise InvalidOption(
+            f"{option}={value!r}: give seconds or a timedelta, not {type(value).__name__}.",
+            code="invalid-time",
+            option=option,
+        )
+    if abs(value) > 10**18:
+        value = math.inf if value > 0 else -math.inf
+    if math.isnan(value) or value < 0 or (value == 0 and not zero):
+        raise InvalidOption(
+            f"{option}={value!r}: a time must not be negative.", code="invalid-time", option=option
+        )
+    if value > DURATION_MAX_S:
+        raise InvalidOption(
+            f"{option}={value!r} is more than ten years: the unit is seconds.",
+            code="invalid-time",
+            option=option,
+        )
+    return float(value)
+
+
+def _check(options: TaskOptions) -> None:
+    check_name("queue", options.queue)
+    _check_choice("priority", options.priority, PRIORITIES)
+    _check_choice("on_full", options.on_full, ON_FULL)
+    _check_choice("on_duplicate", options.on_duplicate, ON_DUPLICATE)
+    _check_choice("durability", options.durability, DURABILITY)
+    if not isinstance(options.force, bool):
+        raise InvalidOption(f"force={options.force!r}: use True or False.", option="force")
+    _check_times(options)
+    _check_routing(options)
+    attempts = 1 if options.max_attempts is None else options.max_attempts
+    if not is_whole(attempts, 1, ATTEMPTS_MAX):
+        raise InvalidOption(
+            f"max_attempts={attempts!r}: use a whole number from 1 to {ATTEMPTS_MAX}.",
+            option="max_attempts",
+        )
+    backoff: object = options.backoff
+    if isinstance(backoff, str) or not (backoff is None or hasattr(backoff, "encode")):
+        raise InvalidOption(f"backoff={backoff!r}: give a coordq.Backoff.", option="backoff")
+    if options.id is not None and not (isinstance(options.id, str) and is_id(options.id)):
+        raise InvalidOption(f"id={options.id!r}: make ids with coordq.new_id().", option="id")
+    _check_headers(options.headers)
+    if options.limits != () or options.cost != 1 or options.cost is True:
+        check_limits(options.limits, options.cost)
+
+
+def _check_choice(option: str, value: object, allowed: Collection[str]) -> None:
+    if value not in allowed:
+        raise InvalidOption(f"{option}={value!r}: use one of {', '.join(allowed)}.", option=option)
+
+
+def _check_times(options: TaskOptions) -> None:
+    for name in (
+        "delay",
+        "unique_for",
+        "timeout",
+        "expires",
+        "total_timeout",
+        "estimate",
+        "result_ttl",
+        "on_full_timeout",
+    ):
+        to_seconds(name, getattr(options, name))
+    if options.at is not None:
+        to_unix_ms(options.at)
+        if options.delay:
+            raise InvalidOption(
+                "the start is given twice, by delay and by at: use one.", option="at"
+            )
+    if options.unique_for and options.unique is None:
+        raise InvalidOption("unique_for needs unique.", option="unique_for")
+    _check_duplicates(options)
+    key = options.unique
+    if key is not None and (not isinstance(key, str) or not key):
+        raise InvalidOption(f"unique={key!r}: give text that is not empty.", option="unique")
+
+
+def _check_duplicates(options: TaskOptions) -> None:
+    mode = options.on_duplicate
+    if options.unique is None:
+        return
+    if mode == "throttle" and not options.unique_for:
+        raise InvalidOption("on_duplicate='throttle' needs unique_for.", option="unique_for")
+    if mode == "debounce" and not options.delay:
+        raise InvalidOption("on_duplicate='debounce' needs delay.", option="delay")
+    if mode == "keep-last" and options.unique_for:
+        raise InvalidOption(
+            "on_duplicate='keep-last' holds the key until the task ends: leave out unique_for.",
+            option="unique_for",
+        )
+
+
+def _check_routing(options: TaskOptions) -> None:
+    if options.role != "":
+        check_name("role", options.role)
+    if options.tenant is not None:
+        check_name("tenant", options.tenant)
+    capabilities: object = options.capabilities
+    if isinstance(capabilities, str) or not isinstance(
+        capabilities, tuple | list | set | frozenset
+    ):
+        raise InvalidOption(
+            f"capabilities={capabilities!r}: give a collection of names.", option="capabilities"
+        )
+    if len(capabilities) > CAPABILITIES_MAX:
+        raise InvalidOption(
+            f"{len(capabilities)} capabilities: at most {CAPABILITIES_MAX} may be required.",
+            option="capabilities",
+        )
+    for capability in capabilities:
+        check_name("capability", capability)
+
+
+def _check_headers(headers: object) -> None:
+    if headers is None:
+        return
+    if not isinstance(headers, Mapping) or not all(
+        isinstance(key, str) and isinstance(value, str) for key, value in headers.items()
+    ):
+        raise InvalidOption("headers: give a mapping of text to text.", option="headers")
+    try:
+        "".join([*headers, *headers.values()]).encode()
+    except UnicodeEncodeError as error:
+        raise InvalidOption(
+            "headers hold half a surrogate pair, which is not Unicode.", option="headers"
+        ) from error
+    if sum(len(key) + len(value) for key, value in headers.items()) > HEADERS_MAX:
+        raise InvalidOption(f"headers hold over {HEADERS_MAX} characters.", option="headers")
+
+
+def to_unix_ms(at: object) -> int:
+    """Convert a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
+    if isinstance(at, datetime):
+        if at.tzinfo is None:
+            raise InvalidOption(
+                f"at={at!r} has no time zone: use datetime.now(timezone.utc) or astimezone().",
+                code="invalid-time",
+                option="at",
+            )
+        at = at.timestamp()
+    if not is_number(at, 0, 2**33):
+        raise InvalidOption(
+            f"at={at!r}: give an aware datetime or seconds since 1970.",
+            code="invalid-time",
+            option="at",
+        )
+    return int(at * 1000)
+
+
+def unique_digest(name: str, key: str) -> str:
+    """The form in which Redis stores a unique key: 22 characters, different for each task name."""
+    text = f"{name}\0{key}".encode(errors="surrogatepass")
+    return hashlib.blake2b(text, digest_size=11).hexdigest()
+
+
+DEFAULTS: Final = TaskOptions()
+
+
+@dataclass(frozen=True, slots=True)
+class TaskTemplate:
+    """What tasks of the same name and options have in common, ready to be sent."""
+
+    spec: TaskSpec
+    spec_line: str
+    """The line of the record that holds the options."""
+    delay: str
+    on_full: str
+    on_full_timeout_s: float
+    reject_duplicate: bool
+    """Whether a duplicate is refused, instead of returned."""
+    durable: bool = False
+    """Whether enqueueing waits until a replica has the task."""
+    force: bool = False
+    """Whether it is enqueued even while the fleet is read-only."""
+    on_duplicate: str = ""
+    """What happens to a waiting task when another comes with its unique key."""
+    batch_key: BatchKey = (False, False)
+    """Tasks are sent in one call only if this is equal: (durable, force)."""
+
+    @property
+    def group_args(self) -> tuple[str | int, ...]:
+        """The arguments of tasks/enqueue that describe a group of tasks, without their number."""
+        spec = self.spec
+        return (
+            self.spec_line,
+            spec.queue,
+            spec.ready_list,
+            self.delay,
+            spec.expires_ms,
+            spec.total_timeout_ms,
+            spec.unique + self.on_duplicate,
+            spec.unique_ms,
+        )
+
+
+def make_template(name: str, options: TaskOptions) -> TaskTemplate:
+    """Make the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
+    check_name("task", name)
+    unique = unique_digest(name, options.unique) if options.unique is not None else ""
+    spec = TaskSpec(
+        queue=options.queue,
+        name=name,
+        priority=options.priority,
+        role=options.role,
+        capabilities=tuple(sorted(set(options.capabilities))),
+        max_attempts=options.max_attempts or 0,
+        result_ttl=math.ceil(to_seconds("result_ttl", options.result_ttl)),
+        expires_ms=_ms(options.expires),
+        total_timeout_ms=_ms(options.total_timeout),
+        timeout_ms=_ms(options.timeout),
+        estimate_ms=_ms(options.estimate),
+        backoff=options.backoff,
+        unique=unique,
+        unique_ms=_ms(_unique_duration(options)),
+        headers=dict(options.headers or {}),
+        tenant=options.tenant or "",
+        limits=_limit_slots(options, unique),
+        cost=float(options.cost),
+    )
+    delay = f"@{to_unix_ms(options.at)}" if options.at is not None else str(_ms(options.delay))
+    return TaskTemplate(
+        spec=spec,
+        spec_line=write_spec(spec),
+        delay=delay,
+        on_full=options.on_full,
+        on_full_timeout_s=to_seconds("on_full_timeout", options.on_full_timeout),
+        reject_duplicate=options.on_duplicate == "reject",
+        on_duplicate=ON_DUPLICATE[options.on_duplicate] if unique else "",
+        durable=options.durability == "replica",
+        force=options.force,
+        batch_key=(options.durability == "replica", options.force),
+    )
+
+
+def _unique_duration(options: TaskOptions) -> Seconds:
+    if options.on_duplicate != "debounce" or options.unique is None or options.unique_for:
+        return options.unique_for
+    return min(DURATION_MAX_S, DEBOUNCE_DELAYS_MAX * to_seconds("delay", options.delay))
+
+
+def _limit_slots(options: TaskOptions, unique: str) -> tuple[str, ...]:
+    slots = tuple(encode_limit_name(limit) for limit in options.limits)
+    return (
+        (*slots, f"{UNIQUE_KEY_LIMIT}:{unique}")
+        if unique and options.on_duplicate == "keep-last"
+        else slots
+    )
+
+
+def _ms(value: Seconds) -> int:
+    return math.ceil(to_seconds("time", value) * 1000)
+
+
+_CACHE_MAX: Final = 1024
+
+
+class TaskTemplateCache:
+    """Templates by task name and options. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, TaskTemplate] = {}
+        self._by_options: dict[Any, TaskTemplate] = {}
+
+    def get_default(self, name: str) -> TaskTemplate:
+        """The template for tasks called `name` without options.
+
+        Raises InvalidInput (invalid-name).
+        """
+        found = self._by_name.get(name) if type(name) is str else None
+        return found or self._remember(self._by_name, name, make_template(name, DEFAULTS))
+
+    def get(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
+        """The template for a task name and options.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        try:
+            # with the types, since 1 == True: an invalid value must not find a valid one
+            cache_key = (name, *options.items(), *map(type, options.values()))
+            found = self._by_options.get(cache_key)
+        except TypeError:  # an option is not hashable, such as a mapping
+            return make_template(name, DEFAULTS.merge(**options))
+        return found or self._remember(
+            self._by_options, cache_key, make_template(name, DEFAULTS.merge(**options))
+        )
+
+    @staticmethod
+    def _remember(cache: dict[Any, TaskTemplate], key: Any, made: TaskTemplate) -> TaskTemplate:
+        if len(cache) >= _CACHE_MAX:
+            cache.clear()
+        cache[key] = made
+        return made

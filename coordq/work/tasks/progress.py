@@ -1,0 +1,132 @@
+"""The progress of a task: checks what handlers report, and reads it back.
+
+Redis keeps JSON with the reported fields of `Progress`, and `fraction`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.number_validation import is_number
+from coordq.errors import InvalidInput
+
+MESSAGE_MAX: Final = 500
+UNIT_MAX: Final = 32
+BLOCKERS_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The progress of a task, as its handler reports it."""
+
+    done: float
+    total: float | None = None
+    """None: the total is not known yet."""
+    message: str = ""
+    unit: str = ""
+    """What is counted: "files", "tokens"."""
+    blockers: tuple[str, ...] = ()
+    """What it waits for, such as a person's decision."""
+    remaining_s: float | None = None
+    """The remaining time in seconds, as estimated by the handler."""
+
+    @property
+    def fraction(self) -> float | None:
+        """From 0 to 1; None while the total is unknown or 0."""
+        return min(1.0, max(0.0, self.done / self.total)) if self.total else None
+
+    def to_json(self) -> dict[str, Any]:
+        """As Redis keeps it: fields that were not reported are left out, except the first four."""
+        facts: dict[str, Any] = {
+            "done": self.done,
+            "total": self.total,
+            "message": self.message,
+            "fraction": self.fraction,
+        }
+        more = {"unit": self.unit, "blockers": list(self.blockers), "remaining_s": self.remaining_s}
+        return facts | {name: value for name, value in more.items() if value not in ("", [], None)}
+
+    def left_s(self, spent_s: float) -> float | None:
+        """Seconds until it is done: the handler's estimate, else derived from the pace so far.
+
+        None while it is unknown.
+        """
+        if self.remaining_s is not None:
+            return self.remaining_s
+        fraction = self.fraction
+        return spent_s * (1 - fraction) / fraction if fraction else None
+
+
+def make_progress(
+    done: float,
+    total: float | None = None,
+    message: object = "",
+    *,
+    unit: str = "",
+    blockers: Collection[str] = (),
+    remaining: float | timedelta | None = None,
+) -> Progress:
+    """Check a handler's report. remaining: seconds or a timedelta.
+
+    Raises InvalidInput for numbers that are not finite, and for texts that are not text.
+    """
+    if isinstance(remaining, timedelta):
+        remaining = remaining.total_seconds()
+    for name, number in (("done", done), ("total", total), ("remaining", remaining)):
+        if number is not None or name == "done":
+            _check_number(name, number)
+    if remaining is not None and remaining < 0:
+        raise InvalidInput(f"progress remaining={remaining!r} is negative.", parameter="remaining")
+    if not isinstance(unit, str):
+        raise InvalidInput(f"progress unit={unit!r} is not text.", parameter="unit")
+    if isinstance(blockers, str) or not all(isinstance(one, str) for one in blockers):
+        raise InvalidInput(
+            f"progress blockers={blockers!r}: give a list of texts.", parameter="blockers"
+        )
+    return Progress(
+        done,
+        total,
+        str(message)[:MESSAGE_MAX],
+        unit[:UNIT_MAX],
+        tuple(one[:MESSAGE_MAX] for one in blockers)[:BLOCKERS_MAX],
+        remaining,
+    )
+
+
+def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
+    """Parse what Redis keeps. Invalid fields count as not reported."""
+    if not facts or not _is_number(facts.get("done")):
+        return None
+    total, remaining = facts.get("total"), facts.get("remaining_s")
+    blockers = facts.get("blockers")
+    return Progress(
+        facts["done"],
+        total if _is_number(total) else None,
+        str(facts.get("message") or ""),
+        str(facts.get("unit") or ""),
+        tuple(map(str, blockers)) if isinstance(blockers, list) else (),
+        remaining if _is_number(remaining) else None,
+    )
+
+
+def parse_progress(text: bytes | None) -> Progress | None:
+    """Parse the JSON that Redis keeps. Invalid text counts as not reported."""
+    try:
+        facts = read_json(text or b"null")
+    except ValueError:
+        return None
+    return read_progress(facts) if isinstance(facts, dict) else None
+
+
+def _is_number(value: object) -> bool:
+    return is_number(value) and math.isfinite(value)
+
+
+def _check_number(name: str, value: object) -> None:
+    if not _is_number(value):
+        raise InvalidInput(f"progress {name}={value!r} is not a finite number.", parameter=name)

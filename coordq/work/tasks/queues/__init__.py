@@ -1,0 +1,1 @@
+"""Queues, their settings and their counters: `client.queues`."""

@@ -1,0 +1,100 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.queues`: list, pause, limit and purge queues."""
+
+from __future__ import annotations
+
+import builtins
+
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound
+from coordq.work.tasks.queues import calls as queues
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+
+
+class QueuesAPI(APIBase):
+    """The queues of a namespace. A queue exists from its first task or setting on."""
+
+    def list(self) -> builtins.list[Queue]:
+        """Returns all queues, by name."""
+        return [*(read_stats(self._engine)).queues]
+
+    def get(self, name: str) -> Queue:
+        """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
+        stats = read_stats(self._engine)
+        for queue in stats.queues:
+            if queue.name == name:
+                return queue
+        for shard in range(self._shards):  # it may have been skipped: then this raises the reason
+            self._engine.run(queues.get_namespace_stats(shard))
+        names = ", ".join(queue.name for queue in stats.queues) or "none yet"
+        raise NotFound(
+            f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
+        )
+
+    def pause(self, name: str) -> Queue:
+        """Starts no more tasks of a queue until it is resumed. Running tasks go on."""
+        return self._set_queue_options(name, paused=True)
+
+    def _set_queue_options(self, name: str, **options: int | bool | None) -> Queue:
+        """Changes the options of a queue on every shard.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        shards = self._shards
+        calls = [
+            queues.set_queue_options(at, name, shards=shards, **options) for at in range(shards)
+        ]
+        return queues.merge_queues([self._engine.run(call) for call in calls])
+
+    def resume(self, name: str) -> Queue:
+        """Ends a pause."""
+        return self._set_queue_options(name, paused=False)
+
+    def set(
+        self,
+        name: str,
+        *,
+        max_backlog: int | None = None,
+        resume_at: int | None = None,
+        max_bytes: int | None = None,
+        strict_priority: bool | None = None,
+        fair: bool | None = None,
+    ) -> Queue:
+        """Changes the settings of a queue. None leaves one as it is, 0 removes a limit.
+
+        max_backlog: at this number of waiting tasks, producers wait or are refused.
+        resume_at: at this number, waiting producers go on. Default: 80 % of `max_backlog`.
+        max_bytes: limit of the waiting tasks' size, as `max_backlog`.
+        strict_priority: urgent tasks always go first; else less urgent ones age and get their turn.
+        fair: tenants take turns; else tasks start in the order of their age.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        return self._set_queue_options(
+            name,
+            max_backlog=max_backlog,
+            resume_at=resume_at,
+            max_bytes=max_bytes,
+            strict_priority=strict_priority,
+            fair=fair,
+        )
+
+    def purge(self, name: str) -> int:
+        """Cancels all ready and scheduled tasks of a queue. Returns their number."""
+        self.get(name)
+        total = 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                cancelled, more = self._engine.run(queues.purge_queue(shard, name))
+                total += cancelled
+        return total
+
+
+def read_stats(engine: Engine) -> NamespaceStats:
+    """Reads queues, counters and live workers, summed over all shards."""
+    calls = [
+        queues.get_namespace_stats(shard, skip_unreadable=True) for shard in range(engine.shards)
+    ]
+    return queues.merge_stats([engine.run(call) for call in calls])

@@ -1,0 +1,101 @@
+"""`client.queues`: list, pause, limit and purge queues."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import builtins
+
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import NotFound
+from coordq.work.tasks.queues import calls as queues
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+
+
+class AsyncQueuesAPI(AsyncAPIBase):
+    """The queues of a namespace. A queue exists from its first task or setting on."""
+
+    async def list(self) -> builtins.list[Queue]:
+        """Returns all queues, by name."""
+        return [*(await read_stats(self._engine)).queues]
+
+    async def get(self, name: str) -> Queue:
+        """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
+        stats = await read_stats(self._engine)
+        for queue in stats.queues:
+            if queue.name == name:
+                return queue
+        for shard in range(self._shards):  # it may have been skipped: then this raises the reason
+            await self._engine.run(queues.get_namespace_stats(shard))
+        names = ", ".join(queue.name for queue in stats.queues) or "none yet"
+        raise NotFound(
+            f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
+        )
+
+    async def pause(self, name: str) -> Queue:
+        """Starts no more tasks of a queue until it is resumed. Running tasks go on."""
+        return await self._set_queue_options(name, paused=True)
+
+    async def _set_queue_options(self, name: str, **options: int | bool | None) -> Queue:
+        """Changes the options of a queue on every shard.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        shards = self._shards
+        calls = [
+            queues.set_queue_options(at, name, shards=shards, **options) for at in range(shards)
+        ]
+        return queues.merge_queues([await self._engine.run(call) for call in calls])
+
+    async def resume(self, name: str) -> Queue:
+        """Ends a pause."""
+        return await self._set_queue_options(name, paused=False)
+
+    async def set(
+        self,
+        name: str,
+        *,
+        max_backlog: int | None = None,
+        resume_at: int | None = None,
+        max_bytes: int | None = None,
+        strict_priority: bool | None = None,
+        fair: bool | None = None,
+    ) -> Queue:
+        """Changes the settings of a queue. None leaves one as it is, 0 removes a limit.
+
+        max_backlog: at this number of waiting tasks, producers wait or are refused.
+        resume_at: at this number, waiting producers go on. Default: 80 % of `max_backlog`.
+        max_bytes: limit of the waiting tasks' size, as `max_backlog`.
+        strict_priority: urgent tasks always go first; else less urgent ones age and get their turn.
+        fair: tenants take turns; else tasks start in the order of their age.
+
+        Raises InvalidOption, InvalidInput (invalid-name).
+        """
+        return await self._set_queue_options(
+            name,
+            max_backlog=max_backlog,
+            resume_at=resume_at,
+            max_bytes=max_bytes,
+            strict_priority=strict_priority,
+            fair=fair,
+        )
+
+    async def purge(self, name: str) -> int:
+        """Cancels all ready and scheduled tasks of a queue. Returns their number."""
+        await self.get(name)
+        total = 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                cancelled, more = await self._engine.run(queues.purge_queue(shard, name))
+                total += cancelled
+        return total
+
+
+async def read_stats(engine: AsyncEngine) -> NamespaceStats:
+    """Reads queues, counters and live workers, summed over all shards."""
+    calls = [
+        queues.get_namespace_stats(shard, skip_unreadable=True) for shard in range(engine.shards)
+    ]
+    return queues.merge_stats([await engine.run(call) for call in calls])

@@ -1,0 +1,201 @@
+"""Inputs: parameters of a task that are filled in with the results of other tasks.
+
+The key `$from` in the arguments of a task is not a parameter. It maps parameters to references:
+
+    {"depth": 2, "$from": {"page": "<id>", "parts": ["<id>", "<id>/summary"], "why": "<id>!"}}
+
+Each value is a reference, or a list of references:
+
+    <id>        the result of the task
+    <id>?       its result, or null if it has none (it failed, was cancelled or skipped, or runs)
+    <id>!       its error, an object with reason, type and message; null if it did not fail
+    <id>=       how it ended: {"ok": <result>}, or {"error": <as above>}
+    <id>*       the results of the tasks whose ids are its result, in order; null for a task without
+                a result, and [] if there are no ids. This is how the tasks of a map over a result
+                are referred to. `<id>*=` says how each of them ended or, if there are no ids, how
+                the map itself ended.
+    <ref>/a/0   a part of it. In a key, `~1` is a "/", `~2` is a "|", and `~0` is a "~". With `?` or
+                `=`, a part that does not exist is null.
+    <ref>|<ref> the first that is not null; all are read as if they had a `?`
+
+If a task failed for good and has a fallback, its references mean the fallback, except for `!`.
+This module only reads references and fills in values; `resolve_inputs.py` finds the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.ids import is_id
+from coordq.errors import InvalidArguments
+
+FROM: Final = "$from"
+ID_LENGTH: Final = 22
+MARKS: Final = ("", "?", "!", "=", "*", "*=")
+LIST_MARKS: Final = ("*", "*=")
+
+
+@dataclass(frozen=True, slots=True)
+class Ref:
+    """A reference to a result."""
+
+    id: str
+    mark: str = ""
+    path: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.id}{self.mark}{''.join(f'/{_escape(step)}' for step in self.path)}"
+
+
+def _escape(step: str) -> str:
+    return step.replace("~", "~0").replace("/", "~1").replace("|", "~2")
+
+
+def _unescape(step: str) -> str:
+    return step.replace("~2", "|").replace("~1", "/").replace("~0", "~")
+
+
+@dataclass(frozen=True, slots=True)
+class ParentOutcome:
+    """How a task ended, for its children."""
+
+    state: str
+    """The state of the task."""
+    result: Any = None
+    error: dict[str, Any] | None = None
+
+
+def read(text: object) -> tuple[Ref, ...]:
+    """Parse a reference, or alternatives separated by `|`. Raises InvalidArguments."""
+    return tuple(map(_read_ref, text.split("|") if isinstance(text, str) else (text,)))
+
+
+def _read_ref(text: object) -> Ref:
+    if isinstance(text, str):
+        head, *path = text.split("/")
+        task_id, mark = head[:ID_LENGTH], head[ID_LENGTH:]
+        if is_id(task_id) and mark in MARKS:
+            return Ref(task_id, mark, tuple(map(_unescape, path)))
+    raise InvalidArguments(
+        f"{text!r:.60} is not an input: write the id of a task, and perhaps a path."
+    )
+
+
+def refs_in(args: Mapping[str, Any]) -> Iterator[Ref]:
+    """All references in arguments, in order. Raises InvalidArguments."""
+    for value in _inputs(args).values():
+        for one in value if isinstance(value, list) else (value,):
+            yield from read(one)
+
+
+def ids_in(args: Mapping[str, Any]) -> list[str]:
+    """The ids of the tasks that arguments refer to, each once. Raises InvalidArguments."""
+    return list(dict.fromkeys(ref.id for ref in refs_in(args)))
+
+
+def listed_ids(args: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> list[str]:
+    """The ids in results that references with a `*` refer to, each once."""
+    every: Iterable[str] = (
+        one
+        for ref in refs_in(args)
+        if ref.mark in LIST_MARKS and ref.id in found
+        for one in _task_ids(ref, found[ref.id])
+    )
+    return list(dict.fromkeys(every))
+
+
+def fill(args: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> dict[str, Any]:
+    """Arguments with the values of all inputs.
+
+    found: the outcomes of the tasks in `ids_in` and `listed_ids`, or of their fallbacks; a task
+    without one counts as not ended. Raises InvalidArguments if a result, or a part of it, does not
+    exist and may not be null.
+    """
+    filled = {name: value for name, value in args.items() if name != FROM}
+    for name, value in _inputs(args).items():
+        if isinstance(value, list):
+            filled[name] = [_resolve(name, read(one), found) for one in value]
+        else:
+            filled[name] = _resolve(name, read(value), found)
+    return filled
+
+
+def _resolve(name: str, refs: tuple[Ref, ...], found: Mapping[str, ParentOutcome]) -> Any:
+    if len(refs) == 1:
+        return _value(name, refs[0], found)
+    optional = (Ref(ref.id, ref.mark or "?", ref.path) for ref in refs)
+    values = (_value(name, ref, found) for ref in optional)
+    return next((value for value in values if value is not None), None)
+
+
+def _inputs(args: Mapping[str, Any]) -> Mapping[str, Any]:
+    inputs = args.get(FROM, {})
+    if not isinstance(inputs, Mapping):
+        raise InvalidArguments(f"{FROM} is {type(inputs).__name__}, not a mapping of parameters.")
+    return inputs
+
+
+_UNKNOWN: Final = ParentOutcome("unknown")
+
+
+def _value(name: str, ref: Ref, found: Mapping[str, ParentOutcome]) -> Any:
+    outcome = found.get(ref.id, _UNKNOWN)
+    if ref.mark == "!":
+        return _part(name, ref, outcome.error) if outcome.error is not None else None
+    if ref.mark == "*":
+        ended = [found.get(one, _UNKNOWN) for one in _task_ids(ref, outcome)]
+        return [_part(name, ref, one.result) if _succeeded(one) else None for one in ended]
+    if ref.mark == "=":
+        return _part(name, ref, _outcome(outcome))
+    if ref.mark == "*=":
+        ids = _task_ids(ref, outcome)
+        every = [found.get(one, _UNKNOWN) for one in ids] if _succeeded(outcome) else [outcome]
+        return [_part(name, ref, _outcome(one)) for one in every]
+    if not _succeeded(outcome):
+        if ref.mark == "?":
+            return None
+        raise InvalidArguments(
+            f"argument {name!r}: task {ref.id} is {outcome.state} and has no result.",
+            parameter=name,
+            id=ref.id,
+        )
+    return _part(name, ref, outcome.result)
+
+
+def _succeeded(outcome: ParentOutcome) -> bool:
+    return outcome.state == "succeeded"
+
+
+def _outcome(outcome: ParentOutcome) -> dict[str, Any]:
+    if _succeeded(outcome):
+        return {"ok": outcome.result}
+    return {"error": outcome.error or {"reason": outcome.state}}
+
+
+def _task_ids(ref: Ref, outcome: ParentOutcome) -> list[str]:
+    ids = outcome.result
+    if not _succeeded(outcome):
+        return []
+    if not isinstance(ids, list) or not all(isinstance(one, str) and is_id(one) for one in ids):
+        raise InvalidArguments(f"the result of task {ref.id} is not a list of tasks.", id=ref.id)
+    return ids
+
+
+def _part(name: str, ref: Ref, value: Any) -> Any:
+    for depth, step in enumerate(ref.path, 1):
+        if isinstance(value, Mapping) and step in value:
+            value = value[step]
+        elif isinstance(value, list) and step.isdecimal() and int(step) < len(value):
+            value = value[int(step)]
+        elif ref.mark in ("?", "=", "*="):
+            return None
+        else:
+            raise InvalidArguments(
+                f"argument {name!r}: the result of task {ref.id} has nothing at "
+                f"{'/'.join(ref.path[:depth])!r}.",
+                parameter=name,
+                id=ref.id,
+            )
+    return value

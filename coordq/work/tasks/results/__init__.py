@@ -1,0 +1,1 @@
+"""Waits for the results of tasks and flows, and follows their progress."""

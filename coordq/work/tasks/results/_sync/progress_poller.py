@@ -1,0 +1,146 @@
+# Generated from ../progress_poller.py by scripts/generate_sync_client.py: do not edit.
+"""Follows tasks or flows: one poll serves all followers of a client.
+
+There is no background task. Each follower adds its id to the next poll, and the first one runs that
+poll for all. So a follower that is slow or gone costs nothing, and nothing piles up for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
+
+from coordq.base.blocking_waits import check_may_wait
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import chunks
+from coordq.engine.sync_concurrency import Lock, lock_scope, sleep
+from coordq.engine.sync_engine import Engine
+from coordq.errors import CoordqError
+from coordq.work.tasks.model import Task, read_task, task_not_found
+from coordq.work.tasks.progress import parse_progress
+from coordq.work.tasks.results.completion import CompletionKind
+
+T = TypeVar("T")
+PAUSE_MIN_S: Final = 0.2
+"""Workers send progress no more often."""
+PAUSE_MAX_S: Final = 5.0
+PAUSE_FACTOR: Final = 4
+"""The pause is so many times as long as the poll before it: large flows are read less often."""
+TASKS_PER_CALL: Final = 100
+
+
+class Poll(Generic[T]):
+    """The ids that are read together, and what was found."""
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self.ids: set[str] = set()
+        self.found: dict[str, T | CoordqError] | None = None
+
+
+class PollSequence(Generic[T]):
+    """Polls that run one after the other, and therefore need one connection."""
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self.next = Poll[T]()
+        self.next_at = 0.0
+
+
+class ProgressPoller(APIBase, Generic[T]):
+    """Follows the tasks of a client, or its flows."""
+
+    def __init__(self, engine: Engine, completion: CompletionKind[Any]) -> None:
+        super().__init__(engine)
+        self._completion = completion
+        self._sequences = WeakValueDictionary[object, PollSequence[T]]()
+
+    def _snapshots(self, ids: Sequence[str]) -> dict[str, T | CoordqError]:
+        """Returns for each id a snapshot, or the error of reading it."""
+        raise NotImplementedError
+
+    def _change_key(self, snapshot: T) -> object:
+        """Returns the part of a snapshot whose change is reported: no times and no estimates."""
+        raise NotImplementedError
+
+    def _ended(self, snapshot: T) -> bool:
+        raise NotImplementedError
+
+    def follow(self, subject: str, timeout: float | None) -> Iterator[T]:
+        """Yields a snapshot now and after each change, until the task or flow has ended."""
+        polls = self._sequences.setdefault(lock_scope(), PollSequence())
+        began = monotonic()
+        last: object = None
+        while True:
+            snapshot = self._read(polls, subject)
+            late = timeout is not None and monotonic() - began >= timeout
+            if (key := self._change_key(snapshot)) != last:
+                last = key
+                yield snapshot
+            if self._ended(snapshot):
+                return
+            if late:
+                raise self._completion.too_late(subject, timeout or 0)
+            check_may_wait(self._namespace, self._completion.noun, subject)
+
+    def _read(self, polls: PollSequence[T], subject: str) -> T:
+        found = None
+        while found is None:  # a thread may add its id just after the poll has begun
+            poll = polls.next
+            poll.ids.add(subject)
+            with poll.lock:
+                if poll.found is None:  # also when the follower that ran it was cancelled
+                    poll.found = self._poll(polls, poll)
+                found = poll.found.get(subject)
+        if isinstance(found, CoordqError):
+            raise found.with_traceback(None)
+        return found
+
+    def _poll(self, polls: PollSequence[T], poll: Poll[T]) -> dict[str, T | CoordqError]:
+        with polls.lock:
+            sleep(max(0.0, polls.next_at - monotonic()))
+            if polls.next is poll:
+                polls.next = Poll()
+            ids, began = list(poll.ids), monotonic()
+            try:
+                found = self._snapshots(ids)
+            except CoordqError as error:
+                return dict.fromkeys(ids, error)
+            now = monotonic()
+            polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
+            return found
+
+
+def _task(task_id: str, record: bytes | None, reported: bytes | None) -> Task | CoordqError:
+    if record is None:
+        return task_not_found(task_id)
+    progress = parse_progress(reported)
+    try:
+        return read_task(task_id, record, progress=progress.to_json() if progress else None)
+    except CoordqError as error:
+        return error
+
+
+class TaskPoller(ProgressPoller[Task]):
+    """Follows tasks."""
+
+    def _snapshots(self, ids: Sequence[str]) -> dict[str, Task | CoordqError]:
+        found: dict[str, Task | CoordqError] = {}
+        for shard, of_shard in groupby(sorted(ids, key=shard_of), shard_of):
+            root = keys.root(self._namespace, shard)
+            for chunk in chunks(list(of_shard), TASKS_PER_CALL):
+                names = (key(root, one) for one in chunk for key in (keys.task, keys.progress))
+                texts = self._engine.execute(shard, "MGET", *names)
+                found.update(zip(chunk, map(_task, chunk, texts[::2], texts[1::2]), strict=True))
+        return found
+
+    def _change_key(self, snapshot: Task) -> object:
+        return snapshot.state, snapshot.attempt, snapshot.progress
+
+    def _ended(self, snapshot: Task) -> bool:
+        return snapshot.state.ended

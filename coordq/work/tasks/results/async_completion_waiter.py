@@ -1,0 +1,168 @@
+"""Waits for the ends of tasks and flows, for an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, Generic, TypeVar
+from uuid import uuid4
+
+from coordq.base import blocking_waits, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import current_claims
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.untrusted_data import read_each
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, chunks
+from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
+from coordq.work.tasks.results.completion import CompletionKind
+
+T = TypeVar("T")
+CHECK_EVERY_S: Final = 10.0
+"""How often to ask Redis while messages keep coming: one may have been lost with a server."""
+_Waiting = dict[str, list["asyncio.Future[T]"]]
+
+
+class AsyncCompletionWaiter(Generic[T]):
+    """Reads this client's mailbox while anybody waits, on one connection per shard.
+
+    A task that ends leaves its record in the mailboxes of all who wait for it.
+    """
+
+    def __init__(self, engine: AsyncEngine, kind: CompletionKind[T]) -> None:
+        self.mailbox = uuid4().hex[:12]
+        self._engine = engine
+        self._kind = kind
+        self._waiting: dict[int, _Waiting[T]] = {}
+        self._listeners: dict[int, asyncio.Task[None]] = {}
+        self._tasks = BackgroundTasks()
+        self._closed = False
+
+    async def wait(self, subject: str, timeout: float | None) -> T:
+        """Returns how a task or flow ends, or has ended.
+
+        Raises NotFound, WaitTimeout, RedisUnreachable.
+        """
+        with self.expect(subject) as wait:
+            (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
+            if ended is not None:
+                known: T = ended
+                return known
+            if timeout is None or timeout > 0:
+                blocking_waits.check_may_wait(self._engine.namespace, self._kind.noun, subject)
+            return await wait(timeout)
+
+    @contextmanager
+    def expect(self, subject: str) -> Iterator[Callable[[float | None], Awaitable[T]]]:
+        """Listens for an end that has not happened yet. Yields the function that waits for it.
+
+        Raises RedisUnreachable when the client is closed.
+        """
+        if self._closed:
+            raise _closed(self._kind.noun, subject)
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        shard = shard_of(subject)
+        waiting = self._waiting.setdefault(shard, {})
+        waiting.setdefault(subject, []).append(future)
+        if shard not in self._listeners:
+            self._listeners[shard] = self._tasks.start(self._listen(shard))
+        try:
+            yield partial(self._receive, subject, future)
+        finally:
+            futures = waiting.get(subject, [])
+            if future in futures:
+                futures.remove(future)
+            if not futures:
+                waiting.pop(subject, None)
+
+    async def _receive(self, subject: str, future: asyncio.Future[T], timeout: float | None) -> T:
+        try:
+            async with asyncio.timeout(timeout) as limit:
+                with blocking_waits.waiting():
+                    detector = None
+                    if current_claims.get():
+                        detector = features.load_operation_async("cycle_detector")(self._engine, "")
+                    while detector and not future.done():
+                        await asyncio.wait([future], timeout=detector.block_s(BLOCK_S))
+                        if not future.done():
+                            await detector.check([subject])
+                    return await future
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise self._kind.too_late(subject, timeout or 0) from error
+
+    async def _listen(self, shard: int) -> None:
+        waiting = self._waiting[shard]
+        connection = await self._engine.dedicated(shard)
+        key = keys.mailbox(keys.root(self._engine.namespace, shard), self.mailbox)
+        check_at = monotonic() + CHECK_EVERY_S
+        try:
+            while waiting:
+                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+                ends = read_each("completion", self._kind.read, [reply[1:]]) if reply else []
+                if ends:
+                    _resolve(waiting, *ends[0])
+                if not ends or monotonic() >= check_at:
+                    await self._check(waiting)
+                    check_at = monotonic() + CHECK_EVERY_S
+        except Exception as error:  # noqa: BLE001 - those who wait raise it
+            _fail(waiting, list(waiting), error)
+        finally:
+            del self._listeners[shard]  # before the connection closes: a new caller starts another
+            await connection.close()
+
+    async def _check(self, waiting: _Waiting[T]) -> None:
+        """Asks Redis for all that is awaited: a message may have been lost with a server."""
+        for ids in chunks(list(waiting), self._kind.at_once):
+            try:
+                await self._look_up(waiting, ids)
+            except (NotFound, UnrecognizedData):
+                for subject in ids:
+                    await self._look_up_one(waiting, subject)
+
+    async def _look_up(self, waiting: _Waiting[T], ids: Sequence[str]) -> None:
+        found = await self._engine.run(self._kind.watch(ids, self.mailbox))
+        for subject, ended in zip(ids, found, strict=True):
+            if ended is not None:
+                _resolve(waiting, subject, ended)
+
+    async def _look_up_one(self, waiting: _Waiting[T], subject: str) -> None:
+        try:
+            await self._look_up(waiting, [subject])
+        except (NotFound, UnrecognizedData) as error:
+            _fail(waiting, [subject], error)
+
+    async def close(self) -> None:
+        """Stops listening. Those who still wait get RedisUnreachable."""
+        self._closed = True
+        listeners = list(self._listeners.values())
+        for listener in listeners:
+            listener.cancel()
+        await asyncio.gather(*listeners, return_exceptions=True)
+        for waiting in self._waiting.values():
+            for subject in list(waiting):
+                _fail(waiting, [subject], _closed(self._kind.noun, subject))
+
+
+def _resolve(waiting: _Waiting[T], subject: str, ended: T) -> None:
+    for future in waiting.pop(subject, []):
+        if not future.done():
+            future.set_result(ended)
+
+
+def _fail(waiting: _Waiting[T], ids: Sequence[str], error: Exception) -> None:
+    for subject in ids:
+        for future in waiting.pop(subject, []):
+            if not future.done():
+                future.set_exception(error)
+
+
+def _closed(noun: str, subject: str) -> RedisUnreachable:
+    return RedisUnreachable(
+        f"The client is closed and no longer waits for {noun} {subject}, which goes on.", id=subject
+    )

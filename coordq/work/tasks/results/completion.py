@@ -1,0 +1,62 @@
+"""What clients wait for, the ends of tasks and of flows, and the result of an ended task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from coordq.engine.call import Call
+from coordq.errors import TaskCancelled, TaskFailed, WaitTimeout
+from coordq.work.tasks.calls import queries
+from coordq.work.tasks.model import Task, TaskState
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class CompletionKind(Generic[T]):
+    """Tasks or flows."""
+
+    noun: str
+    """task or flow."""
+    watch: Callable[[Sequence[str], str], Call[Any]]
+    """Makes the call that returns what has ended, by ids of one shard. The others are None, and are
+    reported to the mailbox when they end. The reply raises NotFound."""
+    read: Callable[[bytes], tuple[str, T]]
+    """Reads a message of the mailbox: the id, and how it ended."""
+    at_once: int = 500
+    """How many ids a call takes."""
+
+    def too_late(self, subject: str, timeout: float) -> WaitTimeout:
+        """Makes the error for a wait that has timed out."""
+        command = f"coordq why {subject}" if self.noun == "task" else f"coordq flow show {subject}"
+        return WaitTimeout(
+            f"{self.noun.capitalize()} {subject} did not end within {timeout:g} s; it goes on. "
+            f"Ask `{command}`.",
+            id=subject,
+        )
+
+
+TASKS: Final[CompletionKind[Task]] = CompletionKind(
+    "task",
+    lambda ids, mailbox: queries.notify_on_completion(ids, mailbox=mailbox),
+    queries.read_completion,
+)
+
+
+def result_of(task: Task) -> Any:
+    """Returns the result of an ended task. Raises TaskFailed, TaskCancelled."""
+    if task.state is TaskState.SUCCEEDED:
+        return task.result
+    error = task.error or {}
+    message = error.get("message", "no reason was recorded")
+    if task.state is TaskState.CANCELLED:
+        raise TaskCancelled(f"Task {task.id} ({task.name}) was cancelled: {message}.", id=task.id)
+    raise TaskFailed(
+        f"Task {task.id} ({task.name}) is a dead letter ({error.get('reason', 'error')}): "
+        f"{error.get('type', 'error')}: {message}",
+        id=task.id,
+        reason=error.get("reason", "error"),
+        error=error,
+    )

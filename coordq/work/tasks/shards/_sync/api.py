@@ -1,0 +1,188 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""Operations across shards: enqueueing beyond the share of a shard, and flushing outboxes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from coordq.base.blocking_waits import waiting
+from coordq.base.clock import monotonic
+from coordq.base.ids import new_id, shard_of
+from coordq.engine import keys
+from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue_many
+from coordq.work.tasks.shards.calls import (
+    Backlog,
+    apply_outbox,
+    backlog_share,
+    full_error,
+    read_outbox,
+    read_shards,
+    size_of,
+)
+
+CHECK_S: Final = 0.1
+"""How often a waiting producer looks at the other shards, which cannot wake it."""
+RETRY_S: Final = 0.01
+
+
+def find_room(engine: Engine, requests: Sequence[TaskRequest]) -> Backlog | None:
+    """Moves room to the shard of these tasks of one queue.
+
+    Returns None if they should try again, or the backlog of the queue if they do not fit.
+    """
+    backlog = read_backlog(engine, requests[0].template.spec.queue)
+    if not backlog.has_room(len(requests), sum(map(size_of, requests))):
+        return backlog
+    if not rebalance(engine, requests, backlog.version):
+        _pause(engine, requests[0], RETRY_S)
+    return None
+
+
+def enqueue_one(
+    engine: Engine, request: TaskRequest, make_call: Callable[..., Call[EnqueueResult]]
+) -> EnqueueResult:
+    """Enqueues a task; its `on_full` applies only if the whole queue is full. Raises QueueFull."""
+    template = request.template
+    deadline = monotonic() + template.on_full_timeout_s
+    result = engine.run(make_call(request))
+    while result.no_room:
+        mode = None
+        if full := find_room(engine, [request]):
+            if template.on_full == "shed":
+                too_large = 0 < full.max_bytes < size_of(request)
+                if too_large or not shed_for(engine, request):
+                    mode = "shed-now"
+            elif template.on_full == "reject" or monotonic() >= deadline:
+                raise full_error(full, template.spec.queue)
+            else:
+                _wait(engine, request, min(deadline, monotonic() + BLOCK_S))
+        result = engine.run(make_call(request, on_full=mode))
+    return result
+
+
+def enqueue_rest(
+    engine: Engine, requests: Sequence[TaskRequest], results: list[EnqueueResult]
+) -> list[EnqueueResult]:
+    """Repeats a call for its tasks that found no room, if all of them fit. Raises QueueFull."""
+    mode = requests[0].template.on_full
+    while rest := [one for one, result in zip(requests, results, strict=True) if result.no_room]:
+        for queue in {one.template.spec.queue for one in rest}:
+            some = [one for one in rest if one.template.spec.queue == queue]
+            if full := find_room(engine, some):
+                if mode == "reject":
+                    raise full_error(full, queue)
+                return results
+        again = iter(engine.run(enqueue_many(rest, on_full=mode)))
+        results = [next(again) if result.no_room else result for result in results]
+    return results
+
+
+def _wait(engine: Engine, request: TaskRequest, until: float) -> None:
+    queue = request.template.spec.queue
+    with waiting(queue):
+        while (left := until - monotonic()) > 0:
+            _pause(engine, request, min(left, CHECK_S))
+            backlog = read_backlog(engine, queue)
+            is_low = not backlog.max_backlog or backlog.tasks <= backlog.resume_at
+            if is_low and backlog.has_room(1, size_of(request)):
+                return
+
+
+def _pause(engine: Engine, request: TaskRequest, seconds: float) -> Any:
+    shard = shard_of(request.id)
+    space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)
+    return engine.execute(shard, "BLPOP", space, blocking(seconds), timeout_s=seconds)
+
+
+def read_backlog(engine: Engine, queue: str) -> Backlog:
+    """Read the backlog of all shards together."""
+    parts = [engine.run(backlog_share(shard, "read", queue)) for shard in range(engine.shards)]
+    return _total([part for part in parts if part is not None])
+
+
+def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> bool:
+    """Divide the free room anew, first of all for these tasks of one queue and shard.
+
+    version: from `read_backlog`. Returns False if another caller has come between.
+    """
+    queue, target = requests[0].template.spec.queue, shard_of(requests[0].id)
+    parts: list[Backlog] = []
+    for shard in range(engine.shards):
+        if (part := engine.run(backlog_share(shard, "freeze", queue, version + 1))) is None:
+            return False
+        parts.append(part)
+    total, size = _total(parts), sum(map(size_of, requests))
+    tasks = _divide(total.max_backlog, [one.tasks for one in parts], target, len(requests))
+    sizes = _divide(total.max_bytes, [one.bytes for one in parts], target, size)
+    for shard in reversed(range(engine.shards)):
+        engine.run(backlog_share(shard, "grant", queue, version + 1, (tasks[shard], sizes[shard])))
+    return True
+
+
+def shed_for(engine: Engine, request: TaskRequest) -> bool:
+    """Shed one less urgent task, if possible on the shard of this one. False: there is none."""
+    args = (*request.template.group_args[1:3], new_id())
+    for step in range(engine.shards):
+        if engine.run(
+            Call("shards/shed_task", (shard_of(request.id) + step) % engine.shards, args, bool)
+        ):
+            return True
+    return False
+
+
+def _divide(bound: int, used: list[int], target: int, needed: int) -> list[int]:
+    """The target gets what it needs and half of the rest, as more tasks may be tied to it."""
+    free = bound - sum(used)
+    if free < 0:
+        return [0] * len(used)
+    each = max(0, free - needed) // 2 // len(used)
+    shares = [one + each for one in used]
+    shares[target] += bound - sum(shares)
+    return shares
+
+
+def _total(parts: Sequence[Backlog]) -> Backlog:
+    """While the bounds are being changed, the lower ones count."""
+    versions, tasks, sizes, *bounds = zip(*parts, strict=True)
+    lowest = (min(filter(None, values), default=0) for values in bounds)
+    return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)
+
+
+HOPS_MAX: Final = 4
+PAGE: Final = 50
+"""As in shards/read_outbox."""
+_log = logging.getLogger("coordq.worker")
+
+
+def flush_outboxes(engine: Engine, first: int) -> None:
+    """Flushes the outboxes of a shard, then those of the shards that got entries, and so on."""
+    sources = {first}
+    for _ in range(HOPS_MAX):
+        targets: set[int] = set()
+        for source in sources:
+            key = keys.outboxes(keys.root(engine.namespace, source))
+            for target in read_shards(engine.execute(source, "SMEMBERS", key), engine.shards):
+                flush_outbox(engine, source, target)
+                targets.add(target)
+        sources = targets
+
+
+def flush_outbox(engine: Engine, source: int, target: int, *, until_empty: bool = False) -> int:
+    """Pass on the entries that one shard has for another; returns how many.
+
+    until_empty: also all that are sent meanwhile, however long that takes.
+    """
+    amount, is_last = 0, False
+    entries = engine.run(read_outbox(source, target))
+    while entries and not is_last:
+        applied, problems = engine.run(apply_outbox(source, target, entries))
+        for problem in problems:
+            _log.error("skipped an outbox entry of shard %d for %d: %s", source, target, problem)
+        amount += len(entries)
+        is_last = len(entries) < PAGE and not until_empty
+        entries = engine.run(read_outbox(source, target, applied=applied))
+    return amount

@@ -1,0 +1,98 @@
+"""Calls between shards: the bounds of a queue, outboxes, and permits for limited tasks.
+
+Lets all shards keep the bounds of a queue together. See lua/shards/backlog_share.lua.
+
+Calls that pass outbox entries from one shard to another. See lua/lib/outbox.lua.
+
+Calls by which a limited task of another shard gets its permit from shard 0.
+
+See lua/lib/shared_limits.lua.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from coordq.engine.call import Argument, Call
+from coordq.errors import QueueFull
+from coordq.work.limits.model import LIMITS_SHARD
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, read_claim_result
+from coordq.work.tasks.calls.enqueue import queue_full_error
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.enqueue import TaskRequest
+
+
+class Backlog(NamedTuple):
+    """What waits in a queue, on one shard or on all, and its bounds; 0: no bound."""
+
+    version: int
+    tasks: int
+    bytes: int
+    max_backlog: int
+    resume_at: int
+    max_bytes: int
+
+    def has_room(self, tasks: int, size: int) -> bool:
+        """Whether so many more tasks and bytes fit."""
+        return not (
+            0 < self.max_backlog < self.tasks + tasks or 0 < self.max_bytes < self.bytes + size
+        )
+
+
+def size_of(request: TaskRequest) -> int:
+    """The bytes of a task that count against `max_bytes`."""
+    spec = request.template.group_args[0]
+    return len(str(spec).encode()) + 1 + len(request.args)
+
+
+def backlog_share(
+    shard: int, action: str, queue: str, version: int = 0, share: tuple[int, int] = (0, 0)
+) -> Call[Backlog | None]:
+    """Reads, freezes or grants a shard's share of the room in a queue."""
+    args = (action, queue, version, *share)
+    return Call("shards/backlog_share", shard, args, lambda row: Backlog(*row) if row else None)
+
+
+def full_error(backlog: Backlog, queue: str) -> QueueFull:
+    """Returns the error for a task that does not fit."""
+    facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
+    return queue_full_error((b"full", queue.encode(), *facts))
+
+
+def read_shards(members: Sequence[bytes], shards: int) -> list[int]:
+    """The members of SET outboxes that are shards of the namespace."""
+    return [shard for shard in range(shards) if b"%d" % shard in members]
+
+
+def read_outbox(source: int, target: int, *, applied: int = 0) -> Call[list[bytes]]:
+    """Delete the entries up to the number `applied`, and read a page of the rest."""
+    return Call("shards/read_outbox", source, (target, applied), list)
+
+
+def apply_outbox(source: int, target: int, entries: Sequence[bytes]) -> Call[tuple[int, list[str]]]:
+    """Apply entries, each once. The reply is the number of the last, and why any have failed."""
+
+    def read(reply: Any) -> tuple[int, list[str]]:
+        return int(reply[0]), [problem.decode(errors="replace") for problem in reply[1]]
+
+    return Call("shards/apply_outbox", target, (source, *entries), read)
+
+
+def grant_permits(requests: Sequence[bytes]) -> Call[list[bytes]]:
+    """Decide on `ClaimResult.permit_requests`. The reply is a verdict for each."""
+    return Call("shards/grant_permits", LIMITS_SHARD, tuple(requests), list)
+
+
+def refuse_all(requests: Sequence[bytes]) -> list[bytes]:
+    """The verdicts for requests that got no answer: their tasks wait, and ask again later."""
+    return [b" ".join((*request.split(b" ", 2)[:2], b"wait -")) for request in requests]
+
+
+def claim_permitted(
+    shard: int, request: ClaimRequest, verdicts: Sequence[bytes]
+) -> Call[ClaimResult]:
+    """Claim the tasks that got a permit, and let the others wait for their limit."""
+    args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *verdicts)
+    return Call("shards/claim_permitted", shard, args, lambda reply: read_claim_result(*reply))

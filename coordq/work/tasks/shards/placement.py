@@ -1,0 +1,65 @@
+"""Decides the shard of every new task, flow and schedule, whoever makes it."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from itertools import count
+from zlib import crc32
+
+from coordq.base.ids import SHARDS_MAX, shard_of
+from coordq.errors import InvalidOption, TaskNotFound
+from coordq.work.limits.model import LIMITS_SHARD
+from coordq.work.tasks.spec import TaskSpec
+
+_first_turn = random.randrange(SHARDS_MAX)  # or each command would use shard 0
+_task_turns, _flow_turns = count(_first_turn), count(_first_turn)
+
+
+def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:
+    """The shard for a new task.
+
+    Only a unique key needs a certain shard. The rest saves calls: a task stays with the task
+    `near`, which spawns it or which it depends on, or else with the limits that it names.
+    """
+    if shards == 1:
+        return 0
+    if spec.unique:
+        return crc32(spec.unique.encode()) % shards
+    if near:
+        return shard_of(near)
+    return LIMITS_SHARD if spec.limits else next(_task_turns) % shards
+
+
+def shard_of_flow(shards: int) -> int:
+    """The shard for a new flow and all its steps, which have no unique keys."""
+    return next(_flow_turns) % shards
+
+
+def shard_of_schedule(name: str, shards: int) -> int:
+    """The shard of a schedule and all its runs, which have no unique keys."""
+    return crc32(name.encode()) % shards
+
+
+def check_given_id(task_id: str, spec: TaskSpec, shards: int) -> None:
+    """Raise InvalidOption unless the task may be on the shard of the id that its caller chose."""
+    given = shard_of(task_id)
+    if given >= shards:
+        raise InvalidOption(f"id={task_id!r} is of shard {given}; there are {shards}.", option="id")
+    needed = shard_of_task(spec, shards, near=task_id)
+    if given != needed:
+        raise InvalidOption(
+            f"id={task_id!r} is of shard {given}, but its unique key belongs to shard {needed}: "
+            f"leave the id out, or make it with coordq.new_id({needed}).",
+            option="id",
+        )
+
+
+def check_shards_exist(ids: Iterable[str], shards: int) -> None:
+    """Raise TaskNotFound for an id of a shard that the namespace does not have."""
+    for one in ids:
+        if shard_of(one) >= shards:
+            raise TaskNotFound(
+                f"There is no task {one} to wait for: the namespace has no shard {shard_of(one)}.",
+                id=one,
+            )

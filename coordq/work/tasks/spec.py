@@ -1,0 +1,211 @@
+"""The second line of a record: the options that a task was enqueued with. It never changes.
+
+`<queue> <name>`, then one `<letter>=<value>` for each option that is not the default:
+
+    p priority 0-3        r role+capability+...     m attempts       t result TTL, s
+    x queue timeout, ms   d total timeout, ms       b backoff
+    y timeout of a run, or of the wait of a step without a handler, ms
+    u digest of the unique key                      U how long the unique key is held, ms
+    h headers, percent-encoded JSON                 g estimate of a run, ms
+    c schedule@occurrence in ms; the occurrence is 0 for a run by hand
+    K crashes after which it is a dead letter
+    T tenant              l limit[:key],...         C cost in units
+    f flow                e edges, see lua/lib/edge_rules.lua
+    k its fallback task   a the task whose fallback it is
+    D delay after its parents, ms
+    w what it waits for, having no handler: a (approval), s:<signal>, t (time)
+    E it is a callback, see lua/lib/propagate_completion.lua
+    O its number among steps that wait for one signal after each other; only scripts read it
+    P the plan that started it for an item; only scripts read it
+    B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import check_shape, read_ms
+from coordq.base.wording import format_decimal
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.backoff import Backoff
+
+PRIORITIES: Final = ("critical", "high", "normal", "low")
+NORMAL: Final = PRIORITIES.index("normal")
+MAX_ATTEMPTS: Final = 9
+"""The default. With the default backoff the last one starts after 127 to 255 s."""
+MAX_CRASHES: Final = 3
+"""The default, as in lua/lib/release_claim.lua."""
+RESULT_TTL_S: Final = 600
+DEPENDS_ON_MAX: Final = 100
+"""How many ids of parents a record holds; their number is counted elsewhere."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSpec:
+    """The options of a task, as its record holds them."""
+
+    queue: str
+    name: str
+    priority: str = "normal"
+    role: str = ""
+    capabilities: tuple[str, ...] = ()
+    max_attempts: int = 0
+    """0: as the definition of the handler says, else MAX_ATTEMPTS."""
+    result_ttl: int = RESULT_TTL_S
+    """Seconds."""
+    expires_ms: int = 0
+    total_timeout_ms: int = 0
+    timeout_ms: int = 0
+    """Of one run; 0: none."""
+    backoff: Backoff | None = None
+    """None: that of the handler, else the default."""
+    unique: str = ""
+    unique_ms: int = 0
+    headers: dict[str, str] = field(default_factory=dict)
+    schedule: str = ""
+    """The schedule that enqueued it; "": none."""
+    occurrence_ms: int = 0
+    """The occurrence of the schedule that it runs for; 0: it was started by hand."""
+    tenant: str = ""
+    """The tenant whose task it is."""
+    limits: tuple[str, ...] = ()
+    """The limits that it names itself; keys are percent-encoded."""
+    cost: float = 1
+    """Units that it takes from budgets."""
+    flow: str = ""
+    """The id of its flow."""
+    edges: tuple[str, ...] = ()
+    """Edges to its children, as in lua/lib/edge_rules.lua; large numbers of them are stored
+    apart."""
+    fallback: str = ""
+    """The id of the task that runs if this one fails for good."""
+    fallback_for: str = ""
+    """The id of the task that this one is the fallback of."""
+    delay_ms: int = 0
+    """Delay between the end of its parents and its start."""
+    waits_for: str = ""
+    """What a step without a handler waits for: a, s:<signal> or t."""
+    depends_on: tuple[str, ...] = ()
+    """Ids of the tasks that it depends on, outside a flow."""
+    estimate_ms: int = 0
+    """How long a run is expected to take; 0: unknown."""
+    max_crashes: int = 0
+    """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
+
+    @property
+    def route(self) -> str:
+        """What a worker must serve to take it: the task's name, and its requirement if any."""
+        return route(self.name, self.role, self.capabilities)
+
+    @property
+    def ready_list(self) -> str:
+        """The ready list of its queue in which it waits for a worker."""
+        line = f"{PRIORITIES.index(self.priority)}{self.route}"
+        return f"{line}~{self.tenant}" if self.tenant else line
+
+
+def requirement(role: str, capabilities: tuple[str, ...]) -> str:
+    """`role+capability+...`, or "" for no requirement."""
+    return "+".join((role, *sorted(capabilities))) if role or capabilities else ""
+
+
+def route(name: str, role: str = "", capabilities: tuple[str, ...] = ()) -> str:
+    """`name`, or `name@role+capability+...`."""
+    required = requirement(role, capabilities)
+    return f"{name}@{required}" if required else name
+
+
+def write_spec(spec: TaskSpec) -> str:
+    """Write `spec` as a line."""
+    options = {
+        "p": "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
+        "r": requirement(spec.role, spec.capabilities),
+        "m": str(spec.max_attempts or ""),
+        "K": str(spec.max_crashes or ""),
+        "t": "" if spec.result_ttl == RESULT_TTL_S else str(spec.result_ttl),
+        "x": str(spec.expires_ms or ""),
+        "d": str(spec.total_timeout_ms or ""),
+        "y": str(spec.timeout_ms or ""),
+        "g": str(spec.estimate_ms or ""),
+        "b": spec.backoff.encode() if spec.backoff else "",
+        "u": spec.unique,
+        "U": str(spec.unique_ms or ""),
+        "h": quote(json.dumps(spec.headers, separators=(",", ":"))) if spec.headers else "",
+        "c": f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
+        "T": spec.tenant,
+        "l": ",".join(spec.limits),
+        "C": "" if spec.cost == 1 else format_decimal(spec.cost),
+        "f": spec.flow,
+        "e": ",".join(spec.edges),
+        "k": spec.fallback,
+        "a": spec.fallback_for,
+        "D": str(spec.delay_ms or ""),
+        "w": quote(spec.waits_for, safe=":"),
+        "B": ",".join(spec.depends_on),
+    }
+    given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    return f"{spec.queue} {spec.name}{given}"
+
+
+def read_spec(line: bytes) -> TaskSpec:
+    """Read a line. Raises one of READ_ERRORS when coordq did not write it."""
+    # only lines without a flow are cached: the others name ids, so no two are equal
+    return _parse(line) if b" f=" in line else _parse_cached(line)
+
+
+def _parse(line: bytes) -> TaskSpec:
+    queue, name, *given = line.decode().split(" ")
+    options = dict(option.split("=", 1) for option in given)
+    role, *capabilities = options.get("r", "").split("+")
+    schedule, _, occurrence = options.get("c", "").partition("@")
+    return TaskSpec(
+        queue=queue,
+        name=name,
+        priority=PRIORITIES[int(options.get("p", NORMAL))],
+        role=role,
+        capabilities=tuple(capabilities),
+        max_attempts=int(options.get("m", 0)),
+        max_crashes=int(options.get("K", 0)),
+        result_ttl=int(options.get("t", RESULT_TTL_S)),
+        expires_ms=read_ms(options.get("x", 0)),
+        total_timeout_ms=read_ms(options.get("d", 0)),
+        timeout_ms=read_ms(options.get("y", 0)),
+        estimate_ms=read_ms(options.get("g", 0)),
+        backoff=_backoff(options.get("b")),
+        unique=options.get("u", ""),
+        unique_ms=read_ms(options.get("U", 0)),
+        headers=_headers(options["h"]) if "h" in options else {},
+        schedule=schedule,
+        occurrence_ms=read_ms(occurrence or 0),
+        tenant=options.get("T", ""),
+        limits=tuple(filter(None, options.get("l", "").split(","))),
+        cost=check_shape(float(options["C"]), float) if "C" in options else 1.0,
+        flow=options.get("f", ""),
+        edges=tuple(filter(None, options.get("e", "").split(","))),
+        fallback=options.get("k", ""),
+        fallback_for=options.get("a", ""),
+        delay_ms=read_ms(options.get("D", 0)),
+        waits_for=unquote(options.get("w", "")),
+        depends_on=tuple(filter(None, options.get("B", "").split(","))),
+    )
+
+
+_parse_cached = lru_cache(maxsize=4096)(_parse)
+
+
+def _headers(token: str) -> dict[str, str]:
+    return dict(check_shape(read_json(unquote(token)), {str: str}))
+
+
+def _backoff(token: str | None) -> Backoff | None:
+    if not token:
+        return None
+    from coordq.work.tasks.backoff import Backoff
+
+    return Backoff.decode(token)

@@ -1,0 +1,160 @@
+"""Builds checked and encoded task requests, and groups them into as few calls as possible."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from coordq.base.ids import new_id, shard_of
+from coordq.engine.batch_calls import BatchCalls
+from coordq.engine.call import Call
+from coordq.errors import InvalidArguments, InvalidOption
+from coordq.work.tasks.calls import enqueue as enqueue_calls
+from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
+from coordq.work.tasks.options import BatchKey, TaskTemplateCache
+from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
+
+Item = (
+    tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
+)
+
+
+class TaskBuilder:
+    """Builds requests for one namespace. Thread-safe."""
+
+    def __init__(self, shards: int) -> None:
+        self.shards = shards
+        self._templates = TaskTemplateCache()
+
+    def build(
+        self, name: str, args: Any, options: dict[str, Any], *, mailbox: str = "", near: str = ""
+    ) -> TaskRequest:
+        """Builds the request for one task. Raises InvalidInput and its subclasses.
+
+        near: the id of a task whose shard it shares, if it can.
+        """
+        if not options:
+            template = self._templates.get_default(name)
+            if self.shards == 1:
+                return TaskRequest(new_id(0), template, dump_args(name, args), mailbox)
+        else:
+            template = self._templates.get(name, options)
+        if task_id := options.get("id"):
+            check_given_id(task_id, template.spec, self.shards)
+        else:
+            task_id = new_id(shard_of_task(template.spec, self.shards, near=near))
+        return TaskRequest(task_id, template, dump_args(name, args), mailbox)
+
+    def build_many(self, items: Iterable[Item], options: dict[str, Any]) -> list[TaskRequest]:
+        """Builds the requests for `(name, args)` or `(name, args, options)` items."""
+        try:
+            listed = iter(items)
+        except TypeError as error:
+            raise InvalidArguments(
+                f"enqueue_many takes a collection of (name, args), not {items!r:.80}."
+            ) from error
+        return [self._build_item(item, options) for item in listed]
+
+    def _build_item(self, item: Item, options: dict[str, Any]) -> TaskRequest:
+        match item:
+            case (name, args):
+                return self.build(name, args, options)
+            case (name, args, Mapping() as options_of_item):
+                return self.build(name, args, {**options, **_check_options(options_of_item)})
+            case _:
+                raise _invalid_item(item)
+
+
+def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
+    """Returns name, arguments and options of an item. Raises InvalidArguments, InvalidOption."""
+    match item:
+        case (name, args):
+            return name, args, {}
+        case (name, args, Mapping() as options_of_item):
+            return name, args, _check_options(options_of_item)
+    raise _invalid_item(item)
+
+
+def _invalid_item(item: object) -> InvalidArguments:
+    return InvalidArguments(
+        f"enqueue_many takes (name, args) or (name, args, options), not {item!r:.80}."
+    )
+
+
+def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
+    for option in options_of_item:
+        if not isinstance(option, str):
+            raise InvalidOption(f"There is no option {option!r}: options are text.", option=option)
+        if option == "depends_on":
+            raise InvalidOption(
+                "depends_on= applies to all tasks of an enqueue_many: enqueue this one by "
+                "itself, or make a flow.",
+                option=option,
+            )
+    return options_of_item
+
+
+BATCH_BYTES: Final = 1024 * 1024
+
+
+def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
+    """Returns which requests share a call, as mode and positions.
+
+    A call has at most 500 requests and about 1 MiB.
+    """
+    done: list[tuple[str, list[int]]] = []
+    open_: dict[tuple[int, str, BatchKey], list[int]] = {}
+    sizes: dict[tuple[int, str, BatchKey], int] = {}
+    template, key = None, (0, "", (False, False))
+    for at, request in enumerate(requests):
+        if (
+            shards > 1 or request.template is not template
+        ):  # most bulks share one template, on one shard
+            template = request.template
+            shard = 0 if shards == 1 else shard_of(request.id)
+            key = shard, template.on_full, template.batch_key
+        places = open_.get(key)
+        if places is None or len(places) == BULK_MAX or sizes[key] > BATCH_BYTES:
+            places = open_[key] = []
+            sizes[key] = 0
+            done.append((key[1], places))
+        places.append(at)
+        sizes[key] += len(request.args)
+    return done
+
+
+class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
+    """The calls that enqueue tasks: those of a shard, mode and durability share one."""
+
+    def lane(self, request: TaskRequest) -> tuple[int, str, BatchKey]:
+        """Returns shard, mode and durability."""
+        template = request.template
+        return shard_of(request.id), _shared_mode(template.on_full), template.batch_key
+
+    def size(self, request: TaskRequest) -> int:
+        """Returns the size of the arguments."""
+        return len(request.args)
+
+    def one(self, request: TaskRequest) -> Call[EnqueueResult]:
+        """Enqueues one task."""
+        return enqueue_calls.enqueue(request)
+
+    def many(self, requests: Sequence[TaskRequest]) -> Call[list[EnqueueResult]]:
+        """Enqueues tasks of one lane."""
+        return enqueue_calls.enqueue_many(
+            requests, on_full=_shared_mode(requests[0].template.on_full)
+        )
+
+
+def _shared_mode(on_full: str) -> str:
+    """Tasks to be rejected travel with those that wait: each is then refused by itself."""
+    return "wait" if on_full == "reject" else on_full
+
+
+def batch_calls(
+    requests: Sequence[TaskRequest], batches: Sequence[tuple[str, list[int]]]
+) -> Iterator[Call[list[EnqueueResult]]]:
+    """Makes a call for each batch."""
+    for mode, places in batches:
+        yield enqueue_calls.enqueue_many([requests[at] for at in places], on_full=mode)

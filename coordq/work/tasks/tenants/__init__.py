@@ -1,0 +1,1 @@
+"""Tenants and their shares of the queues: `client.tenants`."""

@@ -1,0 +1,79 @@
+# Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
+"""`client.tenants`: how those for whom tasks are done share the queues."""
+
+from __future__ import annotations
+
+import builtins
+
+from coordq.engine._sync.api_base import APIBase
+from coordq.errors import NotFound
+from coordq.work.tasks.tenants import calls
+from coordq.work.tasks.tenants.calls import TenantView
+
+
+class TenantsAPI(APIBase):
+    """The tenants of a namespace. A task names its tenant with `tenant=`."""
+
+    def list(self) -> builtins.list[TenantView]:
+        """Returns all tenants that ever had a task or a weight, by name."""
+        parts: list[TenantView] = []
+        for shard in range(self._shards):
+            found: dict[str, TenantView] = {}
+            cursor = "0"
+            while True:
+                page = self._engine.run(calls.list_tenants(shard, cursor))
+                found |= {view.name: view for view in page.tenants}
+                cursor = page.cursor
+                if cursor == "0":
+                    break
+            parts += found.values()
+        return calls.merge_tenants(parts)
+
+    def get(self, name: str) -> TenantView:
+        """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
+        parts: list[TenantView] = []
+        for shard in range(self._shards):
+            part = self._engine.run(calls.get_tenant(shard, name))
+            parts += [part] if part is not None else []
+        if not parts:
+            raise _unknown(name)
+        return calls.merge_tenants(parts)[0]
+
+    def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
+        """Sets the share of a tenant relative to others: 0.001 to 1000. Default: 1.
+
+        queue: sets it for this queue only. The tenant need not have had a task yet.
+        Raises InvalidInput (invalid-limit, invalid-name).
+        """
+        for shard in range(self._shards):
+            self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
+        return self.get(name)
+
+    def delete(self, name: str, *, queue: str = "") -> None:
+        """Deletes the weights and counters of a tenant. Its tasks stay.
+
+        queue: deletes only the weight for this queue, where the general one counts again.
+        Raises NotFound (tenant-not-found).
+        """
+        known = False
+        for shard in range(self._shards):
+            known |= self._engine.run(calls.delete_tenant(shard, name, queue=queue))
+        if not known and queue:
+            raise NotFound(
+                f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
+                "`coordq queue tenant list` lists them.",
+                code="tenant-not-found",
+                tenant=name,
+                queue=queue,
+            )
+        if not known:
+            raise _unknown(name)
+
+
+def _unknown(name: str) -> NotFound:
+    return NotFound(
+        f"There is no tenant {name!r}: it never had a task or a weight. "
+        "`coordq queue tenant list` lists them.",
+        code="tenant-not-found",
+        tenant=name,
+    )

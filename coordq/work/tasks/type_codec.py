@@ -1,0 +1,479 @@
+"""Compiles type hints into functions that read and write JSON.
+
+Simple hints (text, numbers, lists, objects, Any) are compiled with pydantic-core: that is fast, and
+keeps pydantic, some megabytes, out of workers that do not need it. pydantic is imported only for
+other hints.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import reprlib
+import typing
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cache, partial
+from inspect import Parameter
+from types import NoneType, UnionType
+from typing import Any, Final
+
+from coordq.base.number_validation import DIGITS_MAX, has_long_number
+from coordq.errors import InvalidInput, PayloadTooLarge
+from coordq.work.tasks.payload import DEPTH_MAX
+from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
+
+if typing.TYPE_CHECKING:
+    from pydantic_core import CoreSchema
+    from pydantic_core.core_schema import ExtraBehavior
+
+INT_BITS_MAX: Final = 14_000
+"""Integers up to about 4,200 digits: JSON readers refuse longer ones."""
+EXTRA: Final = "**"
+"""Stands for the arguments that **kwargs takes."""
+VALUES_MAX: Final = 2**20
+"""Single values in one argument; the size limit has no room for more."""
+CONFIG: Final = {
+    "extra": "forbid",
+    "allow_inf_nan": False,
+    "ser_json_bytes": "base64",
+    "val_json_bytes": "base64",
+    "ser_json_inf_nan": "constants",
+}
+_JSON_TYPES: Final = (str, int, float, NoneType, dict, list, tuple)
+_MASK: Final = b'"**********"'
+"""What pydantic writes in place of a secret."""
+
+
+class NotJSONSerializable(ValueError):
+    """A value that JSON cannot represent; the message says why."""
+
+
+# Values
+
+
+def check_json(value: object, *, exact: bool) -> None:
+    """Raise NotJSONSerializable if `value` holds what JSON cannot represent, at any depth.
+
+    exact: no hint will restore the value, so refuse all types that JSON does not have.
+    """
+    other_type = ""
+    stack, left = [(value, 1)], VALUES_MAX
+    while stack:
+        item, depth = stack.pop()
+        inner = _check_value(item, exact=exact)
+        if exact and not other_type and not isinstance(item, _JSON_TYPES):
+            other_type = type(item).__name__
+        if inner is None:
+            continue
+        if depth > DEPTH_MAX:
+            raise NotJSONSerializable(
+                f"it is nested more than {DEPTH_MAX} levels deep, or contains itself"
+            )
+        left -= len(inner)
+        if left < 0:
+            raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values")
+        stack.extend((part, depth + 1) for part in inner)
+    if other_type:
+        raise NotJSONSerializable(
+            f"{other_type} cannot be written as JSON and read back where no type hint names it:"
+            " convert it to text, numbers, lists and dicts"
+        )
+
+
+def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
+    """Check one value. Returns the values in it, or None if it is no container."""
+    if item is None or item is True or item is False:
+        return None
+    if isinstance(item, str | int | float):
+        _check_scalar(item)
+        return None
+    if isinstance(item, dict):
+        _check_keys(item, exact=exact)
+        return item.values()
+    if isinstance(item, list | tuple | set | frozenset):
+        return item
+    if exact and isinstance(item, bytes | bytearray | memoryview):
+        raise NotJSONSerializable(
+            "bytes are not JSON: annotate the parameter as bytes, or send text"
+        )
+    if isinstance(item, Iterator):
+        raise NotJSONSerializable(
+            f"a {type(item).__name__} can be read only once: make a list of it"
+        )
+    return _field_values(item)
+
+
+def _check_scalar(item: str | int | float) -> None:  # noqa: PYI041 - mypy tells them apart
+    if isinstance(item, str):
+        _check_text(item)
+    elif isinstance(item, int):
+        if item.bit_length() > INT_BITS_MAX:
+            raise NotJSONSerializable(
+                "a whole number of more than 4,200 digits cannot be read back"
+            )
+    elif not math.isfinite(item):
+        raise NotJSONSerializable(f"{item} is not JSON")
+
+
+def _check_text(text: str) -> None:
+    if text.isascii():
+        return
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        raise NotJSONSerializable(
+            "text holds half a surrogate pair, which is not Unicode"
+        ) from error
+
+
+def _check_keys(mapping: Mapping[object, object], *, exact: bool) -> None:
+    for key in mapping:
+        if isinstance(key, str):
+            _check_text(key)
+        elif exact:
+            raise NotJSONSerializable(f"the key {short_repr(key)} is not text")
+
+
+def _field_values(item: object) -> Collection[object] | None:
+    """The values of the fields of a model or dataclass."""
+    if isinstance(item, type):
+        return None
+    if hasattr(type(item), "__pydantic_fields__") and hasattr(item, "__dict__"):
+        return vars(item).values()
+    if dataclasses.is_dataclass(item):
+        return [getattr(item, part.name, None) for part in dataclasses.fields(item)]
+    return None
+
+
+def dump_json(what: str, value: Any, size_max: int) -> bytes:
+    """`value` as JSON. Raises InvalidInput, PayloadTooLarge.
+
+    what: the subject of the error messages. size_max: bytes.
+    """
+    from pydantic_core import to_json
+
+    try:
+        check_json(value, exact=True)
+        body = to_json(value)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidInput(f"{what} cannot be sent as JSON: {first_line(error)}.") from error
+    if len(body) > size_max:
+        raise PayloadTooLarge(
+            f"{what} takes {len(body):,} bytes as JSON; {size_max:,} are allowed. Store the data "
+            "elsewhere and send where it is.",
+            size=len(body),
+        )
+    return body
+
+
+class _ShortRepr(reprlib.Repr):
+    """Limits the length of a repr in every direction, since some would take for ever."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxlevel = 3
+        self.maxstring = self.maxother = self.maxlong = 80
+
+
+_SHORT_REPR: Final = _ShortRepr()
+
+
+def short_repr(value: object, most: int = 80) -> str:
+    """`value` as a short text on one line for messages; never raises."""
+    try:
+        text = _SHORT_REPR.repr(value)
+    except Exception:  # noqa: BLE001 - an error in __repr__ must not hide the real one
+        text = f"<{type(value).__name__}>"
+    text = " ".join(text.encode(errors="replace").decode().split())
+    return text if len(text) <= most else text[: most - 3] + "..."
+
+
+# Plain hints
+
+
+def simple_schema(hint: Any) -> CoreSchema | None:
+    """The pydantic-core schema of a simple hint; None if pydantic is needed."""
+    from pydantic_core import core_schema
+
+    simple: dict[Any, Callable[[], CoreSchema]] = {
+        Any: core_schema.any_schema,
+        object: core_schema.any_schema,
+        str: core_schema.str_schema,
+        int: core_schema.int_schema,
+        bool: core_schema.bool_schema,
+        None: core_schema.none_schema,
+        NoneType: core_schema.none_schema,
+        list: core_schema.list_schema,
+        dict: lambda: core_schema.dict_schema(core_schema.str_schema()),
+        float: lambda: core_schema.float_schema(allow_inf_nan=False),
+    }
+    try:
+        return simple[hint]()
+    except (KeyError, TypeError):
+        return _plain_generic(hint)
+
+
+def _plain_generic(hint: Any) -> CoreSchema | None:
+    """The schema of list, dict and union with simple parts."""
+    from pydantic_core import core_schema
+
+    origin = typing.get_origin(hint)
+    inner = [simple_schema(part) for part in typing.get_args(hint)]
+    if not inner or any(schema is None for schema in inner):
+        return None
+    parts = [schema for schema in inner if schema is not None]
+    if origin is list:
+        return core_schema.list_schema(parts[0])
+    if origin is dict and typing.get_args(hint)[0] is str:
+        return core_schema.dict_schema(parts[0], parts[1])
+    if origin is UnionType or origin is typing.Union:
+        return core_schema.union_schema(list(parts))
+    return None
+
+
+# Arguments
+
+
+@dataclass(frozen=True, slots=True)
+class ArgumentCodec:
+    """Reads and writes the arguments of a handler. Raises pydantic's ValidationError."""
+
+    from_json: Callable[[bytes], dict[str, Any]]
+    from_python: Callable[[dict[str, Any]], dict[str, Any]]
+    to_jsonable: Callable[[dict[str, Any]], dict[str, Any]]
+    """With simple hints it takes what `from_python` gave. With others it takes the arguments as
+    they were given, validates them, and raises ValueChanged for what would not arrive equal."""
+    schema: Any
+    """The pydantic-core schema of the arguments."""
+    simple: bool
+    """Whether all hints are simple: they restore only what JSON has."""
+
+
+def compile_arguments(
+    task: str,
+    parameters: Mapping[str, Any],
+    required: Collection[str],
+    extra: Any,
+    *,
+    ignores_extra: bool = False,
+) -> ArgumentCodec:
+    """Make the codec for an object with these parameters.
+
+    extra: the hint of **kwargs, or Parameter.empty.
+    ignores_extra: without **kwargs, ignore other fields instead of refusing them.
+
+    Raises InvalidInput (invalid-agent), with the parameter, for a hint that cannot be used.
+    """
+    schemas = {name: simple_schema(hint) for name, hint in parameters.items()}
+    extra_schema = None if extra is Parameter.empty else simple_schema(extra)
+    if None not in schemas.values() and (extra is Parameter.empty or extra_schema is not None):
+        return _plain_arguments(schemas, required, extra_schema, ignores_extra=ignores_extra)
+    from pydantic_core import from_json
+
+    shape, adapter = _typed_arguments(
+        task, parameters, required, extra, ignores_extra=ignores_extra
+    )
+    read = partial(adapter.validator.validate_json, by_name=True)
+    convert = partial(adapter.validator.validate_python, by_name=True)
+
+    def write(values: dict[str, Any], **options: Any) -> bytes:
+        return _write_item(_serializer(shape), values, **options)
+
+    round_trip = RoundTrip(write, read, convert, omits_defaults=True)
+
+    def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
+        return dict(from_json(round_trip.dump(values)))
+
+    return ArgumentCodec(read, convert, to_jsonable, adapter.core_schema, simple=False)
+
+
+def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: Any) -> bytes:
+    """Write one value with the serializer for lists of its type."""
+    text: bytes = serializer.to_json(
+        [value], exclude=exclude and {0: exclude}, warnings="none", **options
+    )
+    return text[1:-1]
+
+
+@cache
+def _serializer(shape: Any) -> Any:
+    """Make the function that writes arguments; workers do not need it.
+
+    It writes a list, because pydantic takes no config for a bare TypedDict, and ignores the one in
+    a TypedDict when it writes the fields of that directly.
+    """
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(list[shape], config=CONFIG).serializer  # type: ignore[arg-type]
+
+
+def _plain_arguments(
+    schemas: Mapping[str, CoreSchema | None],
+    required: Collection[str],
+    extra_schema: CoreSchema | None,
+    *,
+    ignores_extra: bool,
+) -> ArgumentCodec:
+    from pydantic_core import SchemaValidator, core_schema, to_jsonable_python
+
+    fields = {
+        name: core_schema.typed_dict_field(schema, required=name in required)
+        for name, schema in schemas.items()
+        if schema is not None
+    }
+    extra_behavior: ExtraBehavior = "ignore" if ignores_extra else "forbid"
+    whole = core_schema.typed_dict_schema(
+        fields,
+        extras_schema=extra_schema,
+        extra_behavior=extra_behavior if extra_schema is None else "allow",
+    )
+    validator = SchemaValidator(whole)
+    return ArgumentCodec(
+        validator.validate_json, validator.validate_python, to_jsonable_python, whole, simple=True
+    )
+
+
+def _typed_arguments(
+    task: str,
+    parameters: Mapping[str, Any],
+    required: Collection[str],
+    extra: Any,
+    *,
+    ignores_extra: bool,
+) -> tuple[Any, Any]:
+    """A TypedDict with these parameters as keys, and its TypeAdapter."""
+    from pydantic import TypeAdapter
+    from typing_extensions import TypedDict
+
+    fields = {
+        name: hint if name in required else typing.NotRequired[hint]
+        for name, hint in parameters.items()
+    }
+    extra_items = {} if extra is Parameter.empty else {"extra_items": extra}
+    config = {
+        name: value for name, value in CONFIG.items() if not (extra_items and name == "extra")
+    }
+    if ignores_extra and not extra_items:
+        config["extra"] = "ignore"
+    try:
+        shape = TypedDict(task, fields, **extra_items)  # type: ignore[misc]
+        shape.__pydantic_config__ = config  # type: ignore[attr-defined]
+        return shape, TypeAdapter(shape)
+    except Exception as error:
+        culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
+        raise InvalidInput(
+            f"task {task!r}: the hint of {culprit!r} cannot be used: {first_line(error)}",
+            code="invalid-agent",
+            task=task,
+            parameter=culprit,
+        ) from error
+
+
+def _is_usable(hint: Any) -> bool:
+    from pydantic import TypeAdapter
+
+    try:
+        TypeAdapter(hint)
+    except Exception:  # noqa: BLE001 - the question is whether, not why
+        return False
+    return True
+
+
+def first_line(error: BaseException) -> str:
+    """The first line of an error's message."""
+    lines = str(error).splitlines()
+    return lines[0] if lines else type(error).__name__
+
+
+# Results
+
+
+@dataclass(frozen=True, slots=True)
+class ResultCodec:
+    """Writes the result of a handler as JSON, and reads it for the producer."""
+
+    dump: Callable[[Any], bytes]
+    load: Callable[[Any], Any]
+
+
+def compile_result(task: str, hint: Any) -> ResultCodec:
+    """Make the codec for results with this hint.
+
+    A result that does not fit the hint is written as plain JSON: the work is done, and a typed
+    reader gets an error. One that fits, but would be read as another value, is refused.
+    Raises InvalidInput (invalid-agent) if it cannot be used.
+    """
+    if simple_schema(hint) is not None:
+        return ResultCodec(_dump_plain, lambda value: value)
+    from pydantic import TypeAdapter
+
+    try:
+        # Inside a list, because pydantic takes no config for a bare model or dataclass.
+        adapter: TypeAdapter[list[Any]] = TypeAdapter(list[hint], config=CONFIG)  # type: ignore[arg-type]
+    except Exception as error:
+        raise InvalidInput(
+            f"task {task!r}: the hint of its result cannot be used: {first_line(error)}",
+            code="invalid-agent",
+            task=task,
+        ) from error
+    return _typed_result(adapter)
+
+
+def _typed_result(adapter: Any) -> ResultCodec:
+    from pydantic_core import ValidationError
+
+    write, validator = partial(_write_item, adapter.serializer), adapter.validator
+
+    def read(text: bytes) -> Any:
+        return validator.validate_json(b"[%b]" % text, by_name=True)[0]
+
+    def convert(value: Any) -> Any:
+        return validator.validate_python([value], by_name=True)[0]
+
+    round_trip = RoundTrip(write, read, convert, computed_fields=True)
+
+    def dump(value: Any) -> bytes:
+        if isinstance(value, Iterator):
+            value = list(value)
+        check_json(value, exact=False)
+        try:
+            return round_trip.dump(value)
+        except ValidationError:
+            return _dump_plain(value)
+
+    def load(value: Any) -> Any:
+        return read(_dump_plain(value))
+
+    return ResultCodec(dump, load)
+
+
+def _dump_plain(value: Any) -> bytes:
+    if value is None:
+        return b"null"
+    from pydantic_core import to_json
+
+    body = to_json(value, bytes_mode="base64", inf_nan_mode="constants")
+    if body.find(_MASK) >= 0 and _holds_secret(value):
+        raise ValueChanged((), MASKED)
+    return body
+
+
+def _holds_secret(value: object) -> bool:
+    return is_secret(value) or any(map(_holds_secret, _check_value(value, exact=False) or ()))
+
+
+def check_result(body: bytes) -> None:
+    """Raise NotJSONSerializable for JSON text with NaN, infinity or too many levels.
+
+    Raises ValueError for an integer that is too long to be read.
+    """
+    if b"NaN" in body or b"Infinity" in body or (len(body) > DIGITS_MAX and has_long_number(body)):
+        json.loads(body, parse_constant=_refuse_constant)
+    if body.count(b"[") + body.count(b"{") > DEPTH_MAX:
+        check_json(json.loads(body), exact=False)
+
+
+def _refuse_constant(constant: str) -> None:
+    raise NotJSONSerializable(f"{constant} is not JSON")

@@ -1,1 +1,0 @@
-"""Tasks that judges decide: the option, the result, and what Redis keeps about judges."""

@@ -1,0 +1,1 @@
+"""The worker: a parent process that sends heartbeats, and its child processes."""

@@ -1,0 +1,112 @@
+"""Counts by agent: how many runs of its handlers succeeded and failed, and how long they took.
+
+A child writes the counters into rows of its claim table: the first row is for coordq's built-in
+agent, the next ones for the agents that it has loaded, in order, and the last for all others. Its
+parent knows the agents, so it can tell which row is whose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from operator import add
+from typing import Final
+
+from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
+
+OTHERS_ROW: Final = AGENT_ROWS - 1
+"""The row of all agents without one of their own."""
+BUILTIN: Final = "coordq"
+"""The built-in agent, which every child has beside those it has loaded."""
+OTHERS: Final = "*"
+"""Stands for the agents without a row; no agent can have this name."""
+FIELDS: Final = ("succeeded", "failed", "worked_ms", "running")
+"""The counters of a row: runs by outcome, how long they took, and claims held now."""
+
+AgentSums = dict[str, list[int]]
+"""Agent -> its counters, in the order of FIELDS."""
+
+
+class AgentCounters:
+    """The counters of one agent in one child. Plain numbers, because every task updates them."""
+
+    __slots__ = ("failed", "row", "running", "succeeded", "worked_s")
+
+    def __init__(self, row: int) -> None:
+        self.row = row
+        self.succeeded = 0
+        self.failed = 0
+        self.worked_s = 0.0
+        self.running = 0
+
+
+class AgentCounterTable(dict[str, AgentCounters]):
+    """Task name -> counters of its agent. agents: name and task names of each, as loaded."""
+
+    def __init__(self, agents: Sequence[tuple[str, Iterable[str]]] = ()) -> None:
+        super().__init__()
+        self._by_row = {
+            row: AgentCounters(row) for row in agents_by_row([name for name, _ in agents])
+        }
+        for row, (_, tasks) in enumerate(agents, 1):
+            self.update(dict.fromkeys(tasks, self._by_row[min(row, OTHERS_ROW)]))
+
+    def __missing__(self, task: str) -> AgentCounters:
+        """The counters for a task that nobody has loaded: a built-in one, or an unknown name."""
+        return self._by_row[0 if task.startswith(f"{BUILTIN}.") else OTHERS_ROW]
+
+    def write(self, claim_table: SharedClaimTable, running: Iterable[str]) -> None:
+        """Write all counters into the claim table. running: the task names of all claims held."""
+        for counters in self._by_row.values():
+            counters.running = 0
+        for task in running:
+            self[task].running += 1
+        for counters in self._by_row.values():
+            counts = [
+                counters.succeeded,
+                counters.failed,
+                int(counters.worked_s * 1000),
+                counters.running,
+            ]
+            claim_table.put_agent_row(counters.row, counts)
+
+
+def agents_by_row(agents: Sequence[str]) -> dict[int, str]:
+    """Row -> agent."""
+    return {**dict(enumerate([BUILTIN, *agents][:OTHERS_ROW])), OTHERS_ROW: OTHERS}
+
+
+def read(
+    claim_table: SharedClaimTable, agents: Sequence[str], *, exited: bool = False
+) -> AgentSums:
+    """The counters in a child's claim table. agents: as the child has loaded them.
+
+    Agents of the same name are counted together. A child that has exited runs nothing.
+    """
+    sums: AgentSums = {}
+    for row, name in agents_by_row(agents).items():
+        counts = claim_table.agent_row(row)
+        if exited:
+            counts[FIELDS.index("running")] = 0
+        add_to(sums, name, counts)
+    return sums
+
+
+def add_to(sums: AgentSums, name: str, counts: Sequence[int]) -> None:
+    """Add counters to those of an agent."""
+    before = sums.get(name)
+    sums[name] = list(counts) if before is None else list(map(add, before, counts))
+
+
+def added(left: AgentSums, right: AgentSums) -> AgentSums:
+    """The sums of both."""
+    sums = dict(left)
+    for name, counts in right.items():
+        add_to(sums, name, counts)
+    return sums
+
+
+def to_json(sums: AgentSums) -> dict[str, dict[str, int]]:
+    """The counters by name, without agents that have done nothing."""
+    return {
+        name: dict(zip(FIELDS, counts, strict=True)) for name, counts in sums.items() if any(counts)
+    }

@@ -1,0 +1,329 @@
+"""Keeps as many child processes running as the settings say, and releases the claims of dead ones.
+
+When a child dies its claims are released at once: those in its claim table, and the last ones that
+Redis granted to its claimants, because a reply may have been lost. A moment later the latter is
+repeated: the child's last request may still have been on its way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import signal
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from operator import add
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.base.ids import shard_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.work.process.redis_outages import call_until_answered
+from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.worker import agent_counters
+from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
+from coordq.work.worker.ipc import Message
+from coordq.work.worker.settings import CLAIMANTS, WorkerSettings
+from coordq.work.worker.shared_claim_table import (
+    BUCKETS,
+    SPARE_ROWS,
+    ClaimRecord,
+    CounterField,
+    Histogram,
+    SharedClaimTable,
+)
+
+STABLE_S: Final = 10.0
+"""A child that lived so long was healthy: its death does not count with earlier ones."""
+RESTART_MAX_S: Final = 10.0
+LATE_GRANTS_S: Final = 0.3
+EARLY_DEATHS_MAX: Final = 4
+"""A worker that has never served gives up after so many early deaths in a row."""
+
+_log = logging.getLogger("coordq.worker")
+
+SpawnChild = Callable[..., Awaitable[ChildProcess]]
+"""Starts a child as `ChildProcess.spawn` does; `coordq.testing` starts a thread instead."""
+
+
+@dataclass(slots=True)
+class ChildPoolTotals:
+    """What children have done."""
+
+    succeeded: int = 0
+    failed: int = 0
+    held_ms: int = 0
+    """For how long slots were taken; see `TimeAccounting`."""
+    worked_ms: int = 0
+    waits: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    runs: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    by_agent: agent_counters.AgentSums = field(default_factory=dict)
+
+    def add(self, child: ChildProcess, *, exited: bool = False) -> None:
+        """Add the counters of a child."""
+        claim_table = child.claim_table
+        self.succeeded += claim_table.get(CounterField.SUCCEEDED)
+        self.failed += claim_table.get(CounterField.FAILED)
+        self.held_ms += claim_table.get(CounterField.HELD_MS)
+        self.worked_ms += claim_table.get(CounterField.WORKED_MS)
+        self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS)))
+        self.runs = list(map(add, self.runs, claim_table.histogram(Histogram.RUNS)))
+        agents = [agent["name"] for agent in child.agents]
+        counters = agent_counters.read(claim_table, agents, exited=exited)
+        self.by_agent = agent_counters.added(self.by_agent, counters)
+
+
+class ChildPool:
+    """The child processes of one worker."""
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        *,
+        worker: str,
+        engine: AsyncEngine,
+        on_message: Callable[[ChildProcess, Message], None],
+        on_change: Callable[[], None],
+        on_failure: Callable[[BaseException], None] | None = None,
+        spawn: SpawnChild = ChildProcess.spawn,
+    ) -> None:
+        self._spawn_child = spawn
+        self._settings = settings
+        self._worker = worker
+        self._engine = engine
+        self._on_message = on_message
+        self._on_change = on_change
+        self._generation = 0
+        self._deaths = [0] * settings.processes
+        self._consumer_numbers = [0] * settings.processes
+        self._confirmed = [0] * engine.shards
+        self._background = BackgroundTasks(on_failure)
+        self._restarts = BackgroundTasks(on_failure)
+        self.children: list[ChildProcess] = []
+        self._end: Callable[[ChildProcess], None] | None = None
+        """How children are ended, once the pool is closing."""
+        self.ever_served = False
+        self.failure = ""
+        """Why no child serves: the last reason."""
+        self._exited = ChildPoolTotals()
+        """Sums of all children that have exited."""
+
+    # -- starting ------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Start all children."""
+        for index in range(self._settings.processes):
+            await self._spawn(index)
+
+    @property
+    def closing(self) -> bool:
+        """Whether children that exit are not replaced any more."""
+        return self._end is not None
+
+    async def _spawn(self, index: int) -> None:
+        if self.closing:
+            return
+        claim_table = SharedClaimTable.create(
+            slots=3 * self._settings.concurrency + SPARE_ROWS, shards=self._engine.shards
+        )
+        for shard, moment_ns in enumerate(self._confirmed):
+            claim_table.confirm(shard, moment_ns)
+        claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
+        child = await self._spawn_child(
+            self._settings,
+            worker=self._worker,
+            index=index,
+            generation=self._generation,
+            claim_table=claim_table,
+        )
+        self._generation += 1
+        self.children.append(child)
+        self._background.start(self._watch(child))
+        if self._end is not None:  # the pool was closed while the process was being started
+            self._end(child)
+
+    def _consumer_number(self, index: int) -> int:
+        """A child takes over the name and messages of its predecessor only if that has exited."""
+        alike = (one.claim_table for one in self.children if one.index == index)
+        in_use = {table.get(CounterField.CONSUMER) for table in alike}
+        if self._consumer_numbers[index] in in_use:
+            self._consumer_numbers[index] = min(set(range(len(in_use) + 1)) - in_use)
+        return self._consumer_numbers[index]
+
+    async def _watch(self, child: ChildProcess) -> None:
+        listening = self._background.start(self._listen(child))
+        code = await child.wait()
+        await asyncio.wait({listening}, timeout=1.0)  # for its last messages
+        listening.cancel()
+        await self._on_child_exit(child, code)
+
+    async def _listen(self, child: ChildProcess) -> None:
+        async for message in child.messages():
+            match message.get("event"):
+                case "ready":
+                    child.agents, child.queues = message["agents"], message["queues"]
+                    child.code_version = message.get("code_version", "")
+                    if child.phase is ChildPhase.STARTING:
+                        child.phase = ChildPhase.SERVING
+                    self.ever_served = True
+                case "broken":
+                    child.load_error = str(message["message"])
+                case "bye":
+                    child.exit_announced = True
+                case "retiring":
+                    _log.info("child %d is replaced: %s", child.index, message["reason"])
+                    await self.replace(child)
+            self._on_message(child, message)
+
+    # -- ending --------------------------------------------------------------------------------
+
+    async def _on_child_exit(self, child: ChildProcess, code: int) -> None:
+        claims = child.claim_table.claims()
+        suspects = child.crash_suspects(claims, code)
+        clean = code == 0 and child.exit_announced and not claims
+        self._exited.add(child, exited=True)
+        child.close()
+        self.children.remove(child)
+        if self.closing:
+            self._on_change()  # before the release, which waits for Redis without a limit
+        if not clean and not child.load_error:
+            tasks = f"{len(claims)} task{'' if len(claims) == 1 else 's'}"
+            how = describe_exit(code)
+            _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
+            self._background.start(self._release_late_grants(child))
+            await self._release(child, claims, suspects)
+        if child.load_error:
+            self.failure = child.load_error
+        self._on_change()
+        if not child.replaced and not self.closing and (self.ever_served or not child.load_error):
+            self._restarts.start(self._restart(child))
+
+    async def _release(
+        self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str]
+    ) -> None:
+        """Release the suspects first, since releasing by claimant would find them as well."""
+        for shard in range(self._engine.shards):
+            here = [one.member for one in claims if shard_of(one.member) == shard]
+            blamed = [member for member in here if member in suspects]
+            if blamed:
+                await self.call_until_answered(release(shard, blamed, reason="crash"))
+            others = [member for member in here if member not in suspects]
+            await self.call_until_answered(release(shard, others, claimants=_claimants(child)))
+
+    async def _release_late_grants(self, child: ChildProcess) -> None:
+        await asyncio.sleep(LATE_GRANTS_S)
+        for shard in range(self._engine.shards):
+            await self.call_until_answered(release(shard, [], claimants=_claimants(child)))
+
+    async def _restart(self, child: ChildProcess) -> None:
+        if clock.monotonic() - child.started_at > STABLE_S:
+            self._deaths[child.index] = 0
+        deaths = self._deaths[child.index]
+        self._deaths[child.index] += 1
+        if deaths >= EARLY_DEATHS_MAX and not self.ever_served:
+            self.failure = f"no child became ready; child {child.index} died {deaths + 1} times"
+            self._on_change()
+            return
+        if deaths:
+            wait_s = min(RESTART_MAX_S, 0.25 * 2**deaths) * random.uniform(0.8, 1.0)
+            wait = format_duration(wait_s * 1000)
+            _log.info("child %d starts again in %s", child.index, wait)
+            await asyncio.sleep(wait_s)
+        while not any(other.index == child.index and other.alive for other in self.children):
+            try:
+                await self._spawn(child.index)
+            except OSError as error:
+                _log.error("child %d cannot be started: %s", child.index, error)
+                await asyncio.sleep(RESTART_MAX_S)
+
+    async def call_until_answered(self, call: Call[Any]) -> None:
+        """Repeat a call until Redis has answered, however long that takes."""
+        await call_until_answered(self._engine, call, log=_log)
+
+    # -- commands ------------------------------------------------------------------------------
+
+    async def replace(self, child: ChildProcess) -> None:
+        """Let a child finish what it holds, and start another one beside it."""
+        if child.replaced or self.closing:
+            return
+        child.replaced = True
+        child.phase = ChildPhase.DRAINING
+        child.send({"do": "drain"})
+        await self._spawn(child.index)
+
+    async def replace_all(self) -> None:
+        """Replace every child, and start those that are missing."""
+        for child in [child for child in self.children if not child.replaced]:
+            await self.replace(child)
+        here = {child.index for child in self.children if child.alive}
+        for index in range(self._settings.processes):
+            if index not in here:
+                await self._spawn(index)
+
+    def drain(self) -> None:
+        """Let all children finish what they hold and exit; none is replaced any more."""
+        self._close(_drain)
+
+    def stop(self) -> None:
+        """Have all children cancel what they hold, give it back and exit."""
+        self._close(_stop)
+
+    def kill(self) -> None:
+        """Kill all children, without blaming their tasks."""
+        self._close(_kill)
+
+    def _close(self, end: Callable[[ChildProcess], None]) -> None:
+        self._end = end
+        self._restarts.cancel()
+        for child in self.children:
+            end(child)
+
+    def dump(self) -> None:
+        """Have all children write the stacks of their threads to stderr."""
+        for child in self.children:
+            if child.phase is ChildPhase.SERVING:
+                child.signal(signal.SIGUSR1)
+
+    def confirm(self, shard: int, moment_ns: int) -> None:
+        """Tell all children that a shard answered the heartbeat that was sent at `moment_ns`."""
+        self._confirmed[shard] = moment_ns
+        for child in self.children:
+            child.claim_table.confirm(shard, moment_ns)
+
+    async def wait_until_released(self, timeout_s: float) -> None:
+        """Wait until the claims of dead children are released, at most `timeout_s`."""
+        await self._background.wait(timeout_s)
+
+    def running(self) -> int:
+        """How many tasks the children hold."""
+        return sum(child.claim_table.get(CounterField.RUNNING) for child in self.children)
+
+    def totals(self) -> ChildPoolTotals:
+        """What all children have done since the worker started, those that have exited included."""
+        totals = replace(self._exited)
+        for child in self.children:
+            totals.add(child)
+        return totals
+
+
+def _drain(child: ChildProcess) -> None:
+    if child.alive:
+        child.phase = ChildPhase.DRAINING
+    child.send({"do": "drain"})
+
+
+def _stop(child: ChildProcess) -> None:
+    _drain(child)
+    child.send({"do": "stop"})
+
+
+def _kill(child: ChildProcess) -> None:
+    child.kill(frozenset())
+
+
+def _claimants(child: ChildProcess) -> list[str]:
+    return [f"{child.name}:{suffix}" for suffix in CLAIMANTS]

@@ -1,0 +1,231 @@
+"""A child process as its parent sees it: the process, its socket, its claim table, its status."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any
+
+from coordq.base import clock, settings
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.process.main_process import awaited_pids
+from coordq.work.worker.ipc import IPCConnection, Message
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import (
+    ClaimPhase,
+    ClaimRecord,
+    CounterField,
+    SharedClaimTable,
+)
+
+MODULE = "coordq.work.worker.executor.child_main"
+RQ_MODULE = "coordq.integrations.rq.worker.child_main"
+
+
+class ChildPhase(StrEnum):
+    """The phases of a child process's life."""
+
+    STARTING = "starting"
+    SERVING = "serving"
+    DRAINING = "draining"
+    EXITED = "exited"
+
+
+class ChildProcess:
+    """One child process, started by `spawn`. Its claim table can be read until `close`."""
+
+    def __init__(
+        self, *, worker: str, index: int, generation: int, claim_table: SharedClaimTable
+    ) -> None:
+        self.index = index
+        self.generation = generation
+        self.name = f"{worker}/{index}.{generation}"
+        self.consumer = claim_table.consumer_name(f"{worker}/{index}")
+        self.claim_table = claim_table
+        self.phase = ChildPhase.STARTING
+        self.started_at = clock.monotonic()
+        self.code_version = ""
+        self.agents: list[dict[str, Any]] = []
+        self.queues: list[str] = []
+        self.stalled = False
+        self.replaced = False
+        """Another child was started in its place, or none is wanted."""
+        self.load_error = ""
+        """Why it could not load its targets."""
+        self.blamed: frozenset[str] | None = None
+        """If the parent killed it: the claims that caused that."""
+        self.exit_announced = False
+        """It has sent "bye": an exit code of 0 is intended."""
+        self.cancels_sent: set[str] = set()
+        """Reason and claim of each cancel that it was sent."""
+        self._process: subprocess.Popen[bytes]
+        self._ipc: IPCConnection | None = None
+
+    @classmethod
+    async def spawn(
+        cls,
+        settings: WorkerSettings,
+        *,
+        worker: str,
+        index: int,
+        generation: int,
+        claim_table: SharedClaimTable,
+    ) -> ChildProcess:
+        """Start a new process, not a fork, which would inherit the parent's threads and sockets."""
+        child = cls(worker=worker, index=index, generation=generation, claim_table=claim_table)
+        ours, theirs = socket.socketpair()
+        inherited = (theirs.fileno(), claim_table.fd)
+        module = MODULE if settings.rq is None else RQ_MODULE
+        command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
+        child._process = _start(command, inherited)
+        theirs.close()
+        child._ipc = await IPCConnection.open(ours)
+        log_name = f"{worker}/{index}"
+        start = {"settings": settings.to_dict(), "log_name": log_name, "parent_pid": os.getpid()}
+        child.send({"do": "start", **start})
+        return child
+
+    @property
+    def pid(self) -> int:
+        """The process id."""
+        return self._process.pid
+
+    @property
+    def alive(self) -> bool:
+        """Whether it is starting or serving."""
+        return self.phase in {ChildPhase.STARTING, ChildPhase.SERVING}
+
+    def send(self, message: Message) -> None:
+        """Send it a message."""
+        if self._ipc is not None and self.phase is not ChildPhase.EXITED:
+            self._ipc.send(message)
+
+    def messages(self) -> Any:
+        """Yields its messages until its socket is closed."""
+        assert self._ipc is not None
+        return self._ipc.messages()
+
+    def cancel(self, claim: ClaimRecord, reason: str) -> None:
+        """Have the handler of a claim stopped, once per reason, if the claim is still in its slot.
+
+        A heartbeat may be answered after the child has died, when its claim table is closed.
+        """
+        if self.phase is ChildPhase.EXITED:
+            return
+        key = f"{reason} {claim.member}"
+        if key not in self.cancels_sent and self.claim_table.contains(claim):
+            self.cancels_sent.add(key)
+            self.send({"do": "cancel", "member": claim.member, "reason": reason})
+
+    def claims(self) -> list[ClaimRecord]:
+        """The claims it holds; none once it has exited."""
+        return [] if self.phase is ChildPhase.EXITED else self.claim_table.claims()
+
+    def tick_age_s(self) -> float:
+        """For how many seconds its event loop has not run; 0 while it has not begun to."""
+        last = self.claim_table.get(CounterField.TICK)
+        return clock.monotonic() - last / 1e9 if last else 0.0
+
+    def signal(self, number: int) -> None:
+        """Send it a signal, unless it has exited."""
+        if self.phase is not ChildPhase.EXITED:
+            self._process.send_signal(number)
+
+    def kill(self, blamed: frozenset[str] | None = None) -> None:
+        """Kill it. blamed: the claims that caused this; None: decide by the claim table."""
+        self.blamed = blamed
+        self.signal(signal.SIGKILL)
+
+    def crash_suspects(self, claims: list[ClaimRecord], exit_code: int) -> set[str]:
+        """The claims that count a crash, of those that it held when it exited.
+
+        A claim that was suspected already is blamed alone; without one, all that were running are.
+        """
+        if self.blamed is not None:
+            return set(self.blamed)
+        if exit_code == 0 and self.exit_announced:
+            return set()
+        if self.claim_table.get(CounterField.SUSPECT_MESSAGE):
+            return set()
+        suspects = {one.member for one in claims if one.phase is ClaimPhase.SUSPECT}
+        return suspects or {one.member for one in claims if one.phase is ClaimPhase.RUNNING}
+
+    async def wait(self) -> int:
+        """Wait until it has exited; returns the exit code, negative for a signal."""
+        return await wait_for_exit(self._process)
+
+    def close(self) -> None:
+        """Release what a child that has exited leaves: a process group, a socket, its table."""
+        self.phase = ChildPhase.EXITED
+        if group := self.claim_table.get(CounterField.PROCESS_GROUP):
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, signal.SIGKILL)
+        if self._ipc is not None:
+            self._ipc.close()
+        self.claim_table.close()
+
+    def status(self) -> dict[str, Any]:
+        """Its status for lists and health checks."""
+        running = (
+            0 if self.phase is ChildPhase.EXITED else self.claim_table.get(CounterField.RUNNING)
+        )
+        return {
+            "index": self.index,
+            "generation": self.generation,
+            "pid": self.pid,
+            "state": "stalled" if self.stalled else str(self.phase),
+            "running": running,
+        }
+
+
+def _start(command: list[str], inherited: tuple[int, ...]) -> subprocess.Popen[bytes]:
+    """Not by asyncio, whose child watchers differ by version and loop: no pipes are needed here."""
+    return subprocess.Popen(command, pass_fds=inherited, env=settings.environment())
+
+
+async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
+    """Wait until a process has exited; returns the exit code, negative for a signal."""
+    awaited_pids.add(process.pid)
+    try:
+        await _wait_readable(os.pidfd_open(process.pid))
+    except (AttributeError, OSError):  # not Linux, or one older than 5.3
+        await _wait_in_thread(process)
+    code = process.wait()
+    awaited_pids.discard(process.pid)
+    return code
+
+
+async def _wait_readable(fd: int) -> None:
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
+    loop.add_reader(fd, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(fd)
+        os.close(fd)
+
+
+async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
+
+    def wait() -> None:
+        process.wait()
+        loop.call_soon_threadsafe(ended.set)
+
+    BackgroundTasks.start_thread(wait)
+    await ended.wait()
+
+
+def describe_exit(exit_code: int) -> str:
+    """How a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
+    if exit_code < 0:
+        return f"was killed by {signal.Signals(-exit_code).name}"
+    return f"exited with {exit_code}"

@@ -1,0 +1,47 @@
+"""The first steps of every child process of a worker."""
+
+from __future__ import annotations
+
+import faulthandler
+import signal
+import socket
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.work.process import exit_deadline, logs
+from coordq.work.worker import ipc
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+
+ORPHAN_EXIT_S: Final = 5.0
+"""So long after its parent's death a child exits, whatever it does."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChildStart:
+    """What a child gets from its parent."""
+
+    name: str
+    socket: socket.socket
+    claim_table: SharedClaimTable
+    settings: WorkerSettings
+
+
+def start_child(argv: list[str]) -> ChildStart | None:
+    """Read the settings, and set up signals and the log; None if the parent is gone already.
+
+    argv: the program, the child's name, and the descriptors of its socket and its claim table.
+    """
+    name, socket_fd, table_fd = argv[1], int(argv[2]), int(argv[3])
+    signal.signal(signal.SIGINT, lambda *_: None)
+    faulthandler.register(signal.SIGUSR1, all_threads=True)
+    sock = socket.socket(fileno=socket_fd)
+    sock.set_inheritable(False)
+    start = ipc.receive(sock)
+    if start is None:
+        return None
+    exit_deadline.set_on_parent_exit(start["parent_pid"], ORPHAN_EXIT_S)
+    settings = WorkerSettings.from_dict(start["settings"])
+    log_name = start["log_name"]
+    logs.configure(log_name, form=settings.log_format, level=settings.log_level, everything=True)
+    return ChildStart(name, sock, SharedClaimTable.attach(table_fd), settings)

@@ -1,0 +1,215 @@
+"""Collects tasks for handlers that take batches: one call, with a result for each task.
+
+A task waits for its batch in its own run, so it is stopped like any other. Before the call it is
+removed from the batch; during the call its outcome is reported at once, and the result that the
+call returns for it is dropped. A call that no task waits for any more is stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import current_claims
+from coordq.work.handlers.batch import Batch, collect_arguments
+from coordq.work.handlers.context import Context, ReporterProtocol
+from coordq.work.tasks.progress import Progress
+from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.middleware_chain import MiddlewareChain
+from coordq.work.worker.executor.outcomes import BatchResultCountMismatch
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.handler import Handler
+
+
+class BatchItemResult:
+    """The result of one task of a batch."""
+
+    __slots__ = ("error", "phase", "value")
+
+    def __init__(
+        self, value: Any = None, error: BaseException | None = None, phase: str = "exception"
+    ) -> None:
+        self.value = value
+        self.error = error
+        """What the call raised, or returned in the place of this task's result."""
+        self.phase = phase
+        """The reason of the failure, if there is an error."""
+
+
+class _BatchItem:
+    """One task in a batch."""
+
+    __slots__ = ("arguments", "result", "run")
+
+    def __init__(self, run: Execution, arguments: dict[str, Any]) -> None:
+        self.run = run
+        self.arguments = arguments
+        self.result: asyncio.Future[BatchItemResult] = asyncio.get_running_loop().create_future()
+
+
+class _PendingBatch:
+    """A batch that is being collected or handled."""
+
+    __slots__ = ("bytes", "items", "run", "timer")
+
+    def __init__(self) -> None:
+        self.items: list[_BatchItem] = []
+        self.bytes = 0
+        self.timer: asyncio.TimerHandle | None = None
+        self.run: Execution | None = None
+        """The call, once it has begun."""
+
+
+class _BatchReporter:
+    """Reports the progress and log lines of a call for all of its tasks. Called from any thread."""
+
+    def __init__(self, reporter: ReporterProtocol, claims: Sequence[Any]) -> None:
+        self._reporter = reporter
+        self._claims = claims
+
+    def progress(self, _: Any, progress: Progress, /) -> None:
+        for claim in self._claims:
+            self._reporter.progress(claim, progress)
+
+    def log(self, _: Any, line: str, /) -> None:
+        for claim in self._claims:
+            self._reporter.log(claim, line)
+
+
+class TaskBatcher:
+    """The batches of one executor.
+
+    context: makes the context of a run, with another reporter if one is given.
+    concurrency: how many tasks the executor runs at a time. A batch of that size waits for no more.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareChain,
+        context: Callable[..., Context],
+        *,
+        reporter: ReporterProtocol,
+        concurrency: int,
+        grace_s: float,
+    ) -> None:
+        self._middleware = middleware
+        self._context = context
+        self._reporter = reporter
+        self._concurrency = concurrency
+        self._grace_s = grace_s
+        self._open: dict[str, _PendingBatch] = {}
+        self._calls = BackgroundTasks()
+
+    async def join(self, run: Execution, arguments: dict[str, Any]) -> BatchItemResult:
+        """Add a task to the next call of its handler; returns its result."""
+        batch = run.handler.batch
+        assert batch is not None
+        item = _BatchItem(run, arguments)
+        pending = self._add(item, batch, len(run.claim.args))
+        try:
+            return await item.result
+        except asyncio.CancelledError:
+            self._remove(pending, item)
+            raise
+
+    async def close(self) -> None:
+        """Stop the calls that no task waits for. To be called after all runs."""
+        self._calls.cancel()
+        await self._calls.wait(self._grace_s)
+
+    def _add(self, item: _BatchItem, batch: Batch, size: int) -> _PendingBatch:
+        handler = item.run.handler
+        pending = self._open.get(handler.name)
+        if pending is not None and pending.bytes + size > batch.bytes:
+            self._start_call(handler, pending)
+            pending = None
+        if pending is None:
+            pending = self._open[handler.name] = _PendingBatch()
+            loop = asyncio.get_running_loop()
+            pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
+        pending.items.append(item)
+        pending.bytes += size
+        full = len(pending.items) >= min(batch.size, self._concurrency)
+        if full or pending.bytes >= batch.bytes:
+            self._start_call(handler, pending)
+        return pending
+
+    def _remove(self, pending: _PendingBatch, item: _BatchItem) -> None:
+        """Remove a task that is told to stop."""
+        if pending.run is not None:
+            if all(one.result.done() for one in pending.items):
+                pending.run.stop(item.run.reason or "cancelled")
+            return
+        pending.items.remove(item)
+        pending.bytes -= len(item.run.claim.args)
+
+    def _start_call(self, handler: Handler, pending: _PendingBatch) -> None:
+        if self._open.get(handler.name) is pending:
+            del self._open[handler.name]
+        if pending.timer is not None:
+            pending.timer.cancel()
+        if pending.items:
+            self._calls.start(self._call(handler, pending))
+
+    async def _call(self, handler: Handler, pending: _PendingBatch) -> None:
+        """Call the handler, and give each task its result."""
+        items = pending.items = [one for one in pending.items if not one.result.done()]
+        if not items:
+            return
+        current_claims.set([item.run.claim for item in items])
+        run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
+        try:
+            results = await self._results(run, items)
+        except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
+            if not run.is_current:
+                raise
+            # The handler has cancelled or closed this asyncio task; its tasks must still end.
+            results = [BatchItemResult(error=error)] * len(items)
+        finally:
+            run.close()
+        for item, result in zip(items, results, strict=True):
+            if not item.result.done():
+                item.result.set_result(result)
+
+    async def _results(self, run: Execution, items: Sequence[_BatchItem]) -> list[BatchItemResult]:
+        for item in items:
+            if item.run.timeout_ms:
+                item.run.set_timeout(item.run.timeout_ms)
+        tasks = tuple(self._context(item.run) for item in items)
+        reporter = _BatchReporter(self._reporter, [item.run.claim for item in items])
+        ctx = self._context(run, reporter=reporter)
+        ctx.set_batch(tasks)
+        try:
+            value = await self._middleware.call(
+                run, ctx, collect_arguments([item.arguments for item in items])
+            )
+            return _split_result(run.claim.name, value, len(items))
+        except asyncio.CancelledError as error:
+            run.undo_cancellation(error)
+            own = RuntimeError("it raised CancelledError, but nobody had cancelled it")
+            return [BatchItemResult(error=own)] * len(items)
+        except BaseException as error:  # noqa: BLE001 - it is reported for the tasks
+            return [BatchItemResult(error=error, phase=run.phase)] * len(items)
+        finally:
+            if ctx.spent is not None:  # shared equally, since nobody knows by which of them
+                for task in tasks:
+                    task.spend(ctx.spent / len(tasks))
+
+
+def _split_result(task: str, value: Any, amount: int) -> list[BatchItemResult]:
+    """The results of a call, one for each task. Raises BatchResultCountMismatch."""
+    if value is None:
+        return [BatchItemResult()] * amount
+    if not isinstance(value, list | tuple) or len(value) != amount:
+        what = f"{len(value)} results" if isinstance(value, list | tuple) else type(value).__name__
+        raise BatchResultCountMismatch(
+            f"task {task!r} returned {what} for a batch of {amount}: return a list with one entry"
+            " for each task, or None."
+        )
+    return [
+        BatchItemResult(error=one) if isinstance(one, BaseException) else BatchItemResult(one)
+        for one in value
+    ]

@@ -1,0 +1,51 @@
+"""The built-in tasks, which every worker can run: they expand maps and combine agents' answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.base import features
+from coordq.errors import (
+    InvalidArguments,
+    InvalidInput,
+    TooFewAnswers,
+)
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.middleware import Middleware
+from coordq.work.tasks.builtin_names import EXPAND, SYNTHESIZE
+from coordq.work.worker.agent_counters import BUILTIN
+
+
+class BuiltinTasks(Middleware):
+    """The tasks that a feature adds to every worker. Its hooks are those of the built-in agent."""
+
+    def add_to(self, agent: Agent) -> None:
+        """Defines the tasks on the built-in agent."""
+        raise NotImplementedError
+
+
+def builtin() -> Agent:
+    """The built-in agent, which every child has beside those it has loaded."""
+    of_features: list[BuiltinTasks] = [tasks() for tasks in features.builtin_tasks()]
+    agent = Agent(BUILTIN, middleware=of_features)
+    for tasks in of_features:
+        tasks.add_to(agent)
+
+    @agent.task(name=EXPAND, no_retry_on=InvalidArguments)
+    async def expand(ctx: Context, **args: Any) -> list[str]:
+        """Add the tasks of a map to its flow; returns their ids. See work/flows/dynamic_map.py."""
+        from coordq.work.flows.dynamic_map import expand
+
+        made = expand(ctx.task_id, args)
+        await ctx.add_tasks(made.steps, made.edges)
+        return made.result
+
+    @agent.task(name=SYNTHESIZE, no_retry_on=(InvalidInput, TooFewAnswers))
+    async def synthesize(**args: Any) -> dict[str, Any]:
+        """Group equal answers, as JSON. See work/flows/synthesis_step.py."""
+        from coordq.work.flows.synthesis_step import run_synthesis
+
+        return run_synthesis(args)
+
+    return agent

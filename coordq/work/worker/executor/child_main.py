@@ -1,0 +1,535 @@
+"""A worker's child process: claims tasks, runs their handlers, reports outcomes.
+
+Started as `python -m <this module> <name> <socket fd> <claim table fd>`, as a
+new process, not a fork. It shows that it is alive by a tick in the claim table. When its parent has
+died it gives its claims back and exits. When the parent gets no answer from Redis, it claims
+nothing more after half a lease, and cancels what runs before a lease can expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import signal
+import socket
+import sys
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import blocking_waits, clock, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.base.ids import shard_of
+from coordq.base.settings import get as get_setting
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.redis_url import parse
+from coordq.errors import CoordqError
+from coordq.work.handlers.agent import Agent
+from coordq.work.process import exit_deadline
+from coordq.work.process.main_process import main_runner
+from coordq.work.process.outbox_relay import flush_outboxes
+from coordq.work.process.redis_outages import last_call
+from coordq.work.schedules.declared import declared_schedules
+from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.worker import ipc
+from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child_start import start_child
+from coordq.work.worker.example_command import example_command
+from coordq.work.worker.executor.builtin_tasks import builtin
+from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.event_loop import run_until_done
+from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.executor.containment.working_directory import working_directory
+from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.input_loader import InputLoader
+from coordq.work.worker.executor.isolated_process import Isolation
+from coordq.work.worker.executor.loader import load
+from coordq.work.worker.executor.progress_reporter import ProgressReporter
+from coordq.work.worker.executor.rerouter import Rerouter, code_version
+from coordq.work.worker.executor.slots import Slots
+from coordq.work.worker.executor.task_consumer import TaskConsumer, TaskConsumerContext
+from coordq.work.worker.executor.task_runner import TaskRunner
+from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.ipc import IPCConnection, Message
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.settings import CLAIMANTS, WorkerSettings
+from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
+
+if TYPE_CHECKING:
+    from coordq.fleet.breakers.services import BreakerReporter
+    from coordq.fleet.bus.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
+
+ORPHAN_S: Final = 0.7
+"""How long a child whose parent has died waits for its cancelled handlers."""
+STOP_S: Final = 5.0
+"""How long a child that is told to stop waits for its cancelled handlers."""
+TERM_EXIT_S: Final = 10.0
+"""So long after TERM and the drain timeout a child exits; a parent that ends kills it earlier."""
+PROBE_PAUSE_S: Final = 0.05
+MEMORY_CHECK_TICKS: Final = 4
+"""Ticks between two checks of the memory."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ChildMain:
+    """One child process, from its loaded agents to its exit code."""
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        *,
+        name: str,
+        claim_table: SharedClaimTable,
+        agents: list[Agent],
+    ) -> None:
+        self._settings = settings
+        self._name = name
+        self._claim_table = claim_table
+        self._agents = agents
+        self._queues = served_queues(settings.queues, _task_queues(agents))
+        self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
+        self._closing = asyncio.Event()
+        self._stopping = asyncio.Event()
+        self._stop_s = STOP_S
+        self._retiring = False
+        self._cut_off: set[int] = set()
+        """Shards that have not answered a heartbeat for nearly a lease."""
+        self._ticks = 0
+        self._consumers: list[TaskConsumer] = []
+        self._messages: MessageConsumer | None = None
+        """None if no agent has a listener."""
+        self._breakers: BreakerReporter | None = None
+        """None if no agent has a circuit breaker."""
+        self._background = BackgroundTasks(self._on_failure)
+        self._failed = False
+
+    async def run(self, sock: socket.socket) -> int:
+        """Run tasks until told to stop; returns the exit code."""
+        self._parent = await IPCConnection.open(sock)
+        self._background.start(self._listen())
+        self._watch_signals()
+        engine = await self._connect()
+        if engine is None:
+            self._parent.send({"event": "bye"})
+            await self._parent.flush()
+            return 0
+        self._engine = engine
+        blocking_waits.refused_namespace.set(engine.namespace)
+        try:
+            self._schedules = declared_schedules(self._agents)
+            await self._set_up(self._engine)
+        except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
+            self._parent.send({"event": "broken", "message": f"{type(error).__name__}: {error}"})
+            await self._parent.flush()
+            return 1
+        self._tick()
+        self._parent.send(self._ready_message())
+        if not self._closing.is_set():
+            for consumer in self._consumers:
+                await consumer.start()
+            if self._messages:
+                await self._messages.start()
+            await self._closing.wait()
+            await self._drain()
+        return await self._close()
+
+    async def _connect(self) -> AsyncEngine | None:
+        """Wait for Redis, however long it takes; None if the child is told to end before."""
+        try:
+            async with asyncio.timeout(None) as limit:
+
+                async def give_up() -> None:
+                    await self._closing.wait()
+                    limit.reschedule(0)
+
+                watching = self._background.start(give_up())
+                try:
+                    return await open_async_engine(
+                        self._settings.url,
+                        namespace=self._settings.namespace,
+                        redis_timeout_s=None,
+                        name=f"coordq:{self._name}",
+                    )
+                finally:
+                    watching.cancel()
+        except TimeoutError:
+            return None
+
+    async def _set_up(self, engine: AsyncEngine) -> None:
+        settings = self._settings
+        times = TimeAccounting()
+        self._slots = Slots(self._claim_table, settings.concurrency, times=times)
+        blocking_waits.report_waits_to(self._slots.count_wait)
+        self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
+        self._clients = ContextClients(engine, settings.consensus)
+        agents = [*self._agents, builtin()]
+        self._executor = Executor(
+            agents,
+            reporter=self._reporter,
+            provider=self._clients.get,
+            threads=settings.threads or settings.concurrency,
+            isolation=Isolation(
+                settings.targets, settings.url, engine.namespace, engine.shards, settings.consensus
+            ),
+            engine=lambda: engine,
+            slots=settings.concurrency,
+        )
+        await self._executor.boot()
+        handlers = self._executor.handlers
+        if any(agent.breaker for agent in self._agents):
+            self._breakers = features.load_part("breaker_reporter")(
+                self._executor, handlers, engine
+            )
+        executor = self._breakers or self._executor
+        self._runner = TaskRunner(
+            self._slots,
+            self._claim_table,
+            executor=executor,
+            reporter=self._reporter,
+            input_loader=InputLoader(engine),
+            timeouts_ms={name: handler.timeout_ms for name, handler in handlers.items()},
+            delays_s={name: one.batch.delay_s for name, one in handlers.items() if one.batch},
+            times=times,
+            on_failure=self._on_failure,
+            agent_counters=AgentCounterTable(
+                [(agent.name, agent.handlers) for agent in self._agents]
+            ),
+        )
+        shared = TaskConsumerContext(
+            engine=engine,
+            claim_table=self._claim_table,
+            slots=self._slots,
+            runner=self._runner,
+            limits=self._recycling,
+            claimant=self._name,
+            lease_ms=settings.lease_ms,
+            chunk=max(1, -(-settings.concurrency // 4)),
+            children=settings.processes,
+            on_start=self._on_start,
+            on_failure=self._on_failure,
+        )
+        await self._add_listeners(executor)
+        self._add_consumers(agents, shared)
+        await self._add_rerouter()
+
+    async def _add_rerouter(self) -> None:
+        rerouter = self._executor.rerouter = Rerouter(self._engine, self._code_version)
+        if not self._settings.reload:  # code that was edited away does not come back
+            served = [name for name, _ in self._queues], self._describe_agents()
+            await rerouter.register(*served)
+            self._background.keep_running(partial(rerouter.renew, *served))
+
+    async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
+        listeners = [one for agent in self._agents for one in agent.listeners.values()]
+        if not listeners:
+            return
+        consumer: type[MessageConsumer] = features.load_part("message_consumer")
+        self._messages = consumer(
+            self._engine,
+            listeners,
+            executor=executor,
+            name=self._name.rpartition(".")[0],
+            slots=self._settings.concurrency,
+            claim_table=self._claim_table,
+            suspect_lock=self._runner.suspect_lock,
+        )
+        self._executor.reroute_message = self._messages.reroute
+        await self._messages.subscribe()
+
+    def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
+        engine = shared.engine
+        self._code_version = code_version(self._agents, (name for name, _ in self._queues))
+        capabilities = [_capabilities(agent) for agent in agents]
+        for shard in range(engine.shards):
+            claim_filter = ClaimFilter(
+                capabilities, self._queues, rng=random.Random(), code_version=self._code_version
+            )
+            self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
+
+    def is_running(self, member: str) -> bool:
+        """Whether the handler of a claim runs here."""
+        return self._executor.is_running(member)
+
+    def _describe_agents(self) -> list[dict[str, Any]]:
+        return [
+            {
+                "name": agent.name,
+                "role": agent.role or "",
+                "capabilities": sorted(agent.capabilities),
+                "tasks": sorted(agent.handlers),
+            }
+            for agent in self._agents
+        ]
+
+    def _ready_message(self) -> Message:
+        profiles = [agent.metadata.to_json() for agent in self._agents]
+        queues = [name for name, _ in self._queues]
+        groups = self._messages.groups if self._messages else None
+        return {
+            "event": "ready",
+            "agents": self._describe_agents(),
+            "profiles": profiles,
+            "queues": queues,
+            "code_version": self._code_version,
+            "schedules": self._schedules,
+            "groups": groups.versions if groups else [],
+            "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
+            "example": example_command(self._agents, queues) if self._settings.reload else "",
+        }
+
+    # -- messages from the parent --------------------------------------------------------------
+
+    def _watch_signals(self) -> None:
+        loop = asyncio.get_running_loop()
+        # A terminal sends INT to the whole process group; the parent decides what follows.
+        loop.add_signal_handler(signal.SIGINT, lambda: None)
+        loop.add_signal_handler(signal.SIGTERM, self._on_term)
+        exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
+
+    def _on_term(self) -> None:
+        self._retire("it was asked to end")
+        asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
+
+    async def _listen(self) -> None:
+        async for message in self._parent.messages():
+            self._handle(message)
+        if not self._stopping.is_set():
+            _log.warning("the parent process has died: giving all claims back")
+        self._stop_s = ORPHAN_S
+        self._stopping.set()
+        self._closing.set()
+
+    def _handle(self, message: Message) -> None:
+        match message.get("do"):
+            case "cancel":
+                active = self._slots.active.get(str(message.get("member")))
+                if active is not None:
+                    self._runner.cancel(active, str(message.get("reason", "cancelled")))
+            case "drain":
+                self._closing.set()
+            case "stop":
+                self._stopping.set()
+                self._closing.set()
+            case "ping":
+                self._parent.send({"event": "pong", "id": message["id"]})
+            case "check":
+                self._background.start(self._report_idle(int(message["round"])))
+
+    async def _report_idle(self, number: int) -> None:
+        """Burst: wait until nothing is held and claims find nothing, then tell the parent."""
+        while True:
+            await self._slots.wait_until_empty()
+            try:
+                got = [await flush_outboxes(self._engine)]  # an entry may make a task ready
+            except CoordqError:
+                got = [-1]
+            got += [await consumer.probe() for consumer in self._consumers]
+            if not any(got) and not self._slots.busy:
+                break
+            if -1 in got:
+                await asyncio.sleep(PROBE_PAUSE_S)
+        self._parent.send({"event": "idle", "round": number, "started": self._runner.started})
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Give all claims back and end, rather than go on without a loop; the parent restarts."""
+        _log.critical("a background task failed: the child ends", exc_info=error)
+        self._failed = True
+        self._stopping.set()
+        self._closing.set()
+
+    def _on_start(self) -> None:
+        self._runner.write_counters()
+        if self._recycling.reached(self._runner.started):
+            self._retire(f"it has started {self._runner.started} tasks")
+
+    def _retire(self, reason: str) -> None:
+        """Ask the parent for a successor, and drain."""
+        if not self._retiring and not self._closing.is_set():
+            self._retiring = True
+            self._parent.send({"event": "retiring", "reason": reason})
+            self._closing.set()
+
+    # -- the tick ------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
+        self._claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
+        self._runner.write_times()
+        self._runner.write_counters()
+        self._ticks += 1
+        for consumer in self._consumers:
+            self._check_confirmation(consumer.shard)
+        if self._messages:
+            self._messages.cancel_expired()
+            self._messages.return_stale_prefetch()
+        if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
+            self._retire(reason)
+
+    def _check_confirmation(self, shard: int) -> None:
+        """Cancel what runs on a shard that has not answered a heartbeat for nearly a lease."""
+        limit_s = self._settings.lease_s - self._settings.beat_s
+        silent_s = clock.monotonic() - self._claim_table.confirmed_ns(shard) / 1e9
+        if silent_s <= limit_s:
+            self._cut_off.discard(shard)
+            return
+        if shard not in self._cut_off and self._slots.active:
+            self._cut_off.add(shard)
+            silence = format_duration(silent_s * 1000)
+            _log.error("no heartbeat was answered for %s: cancelling what runs", silence)
+        self._runner.cancel_all(
+            "lost", where=lambda active: shard_of(active.claim.id) == shard and not active.ended
+        )
+
+    # -- shutting down -------------------------------------------------------------------------
+
+    async def _drain(self) -> None:
+        """Claim nothing more, let handlers finish or cancel them, give back the rest."""
+        for consumer in self._consumers:
+            consumer.drain()
+        if self._messages:
+            self._messages.drain()
+        self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
+        emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
+        stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
+        await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
+        if not emptied.done():
+            self._runner.cancel_all("shutdown")
+            if self._messages:
+                self._messages.cancel_all("shutdown")
+            await asyncio.wait({emptied}, timeout=self._stop_s)
+        if not emptied.done() or not emptied.result():
+            emptied.cancel()
+            await self._release_rest()
+
+    async def _wait_until_empty(self) -> bool:
+        """Wait until nothing is held; false if a claim may have been granted without a reply."""
+        closed = [await consumer.wait_until_drained() for consumer in self._consumers]
+        await self._slots.wait_until_empty()
+        if self._messages:
+            await self._messages.wait_until_empty()
+        return all(closed)
+
+    async def _release_rest(self) -> None:
+        """Give back what did not stop in time, and what may have been granted without a reply."""
+        members = list(self._slots.active)
+        claimants = [f"{self._name}:{suffix}" for suffix in CLAIMANTS]
+
+        async def release_all() -> None:
+            for shard in range(self._engine.shards):
+                here = [member for member in members if shard_of(member) == shard]
+                await self._engine.run(release(shard, here, claimants=claimants))
+
+        await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
+
+    async def _close(self) -> int:
+        stuck = self._slots.busy or (self._messages and self._messages.busy)
+        self._background.cancel()
+        for consumer in self._consumers:
+            await consumer.close()
+        if self._messages:
+            await self._messages.close()
+        self._runner.write_times()
+        self._runner.write_counters()
+        if self._breakers:
+            await self._breakers.close()
+        self._parent.send({"event": "bye"})
+        await self._parent.flush()
+        if stuck:
+            self._exit_process()
+        await self._executor.close()
+        await self._clients.close()
+        await self._engine.close()
+        return int(self._failed)
+
+    def _exit_process(self) -> None:
+        """Exit at once: handlers that did not stop would keep the process alive."""
+        exit_now(int(self._failed))
+
+
+def _task_queues(agents: list[Agent]) -> list[str]:
+    return [
+        queue
+        for agent in agents
+        for handler in agent.handlers.values()
+        if (queue := getattr(handler.options, "queue", None))
+    ]
+
+
+def _capabilities(agent: Agent) -> AgentCapabilities:
+    return AgentCapabilities(
+        frozenset(agent.handlers), agent.role or "", frozenset(agent.capabilities)
+    )
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop
+
+
+def main(argv: list[str]) -> int:
+    """The entry of the process: reads its settings, loads the targets, runs."""
+    start = start_child(argv)
+    if start is None:
+        return 0
+    sock, settings = start.socket, start.settings
+    forks.close_in_forks(sock)
+    forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
+    if settings.reload:
+        # Python compares compiled files by second and size: two saves within a second look alike
+        sys.dont_write_bytecode = True
+    try:
+        agents = _load_agents(settings)
+    except CoordqError as error:
+        ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
+        force_exit_later(1)  # the import may have started threads before it failed
+        return 1
+    blocking_waits.served_namespaces.add(
+        parse(settings.url, namespace=settings.namespace).namespace
+    )
+
+    async def run() -> int:
+        child = ChildMain(settings, name=start.name, claim_table=start.claim_table, agents=agents)
+        working_directory.watch(child.is_running)
+        return await child.run(sock)
+
+    return _run_to_exit(run())
+
+
+def _load_agents(settings: WorkerSettings) -> list[Agent]:
+    """Import the application, and warn if it chooses a Redis then, as with `load_dotenv()`."""
+    working_directory.at_import = str(Path.cwd())
+    before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
+    agents = load(settings.targets).agents
+    for name, value in before.items():
+        if get_setting(name) != value:
+            _log.warning(
+                "the application sets COORDQ_%s when it is imported, which is too late: "
+                "this worker uses %s. Set it before the worker starts",
+                name,
+                parse(settings.url, namespace=settings.namespace),
+            )
+    return agents
+
+
+def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:
+    with main_runner(_loop_factory()) as runner:
+        code = 1
+        try:
+            code = run_until_done(runner.get_loop(), work)
+        finally:
+            force_exit_later(code)
+        return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv))

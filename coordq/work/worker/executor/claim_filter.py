@@ -1,0 +1,100 @@
+"""What a child can run, as claims and wake-ups need it: queues and routes."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.engine import keys
+from coordq.work.tasks.calls.claim import can_serve, join_routes
+
+DEFAULT_QUEUE: Final = "default"
+ANY_ROUTE: Final = "*"
+"""Wakes all children of a queue when a requirement is new to it."""
+
+
+@dataclass(frozen=True, slots=True)
+class AgentCapabilities:
+    """One agent, as routing sees it."""
+
+    names: frozenset[str]
+    role: str
+    capabilities: frozenset[str]
+
+
+class ClaimFilter:
+    """What one child claims on one shard. rng: draws the order of weighted queues.
+
+    code_version: it also takes the tasks that are rerouted to this version.
+    """
+
+    def __init__(
+        self,
+        agents: Sequence[AgentCapabilities],
+        queues: Sequence[tuple[str, int]],
+        *,
+        rng: random.Random,
+        code_version: str = "",
+    ) -> None:
+        self._agents = tuple(agents)
+        self._queues = tuple(queues)
+        self._strict = len({weight for _, weight in queues}) < 2  # noqa: PLR2004 - all the same
+        self._fixed_order = " ".join(name for name, _ in queues)
+        self._rng = rng
+        self._tasks = sorted({name for agent in agents for name in agent.names})
+        if code_version:
+            self._tasks.append(f"#{code_version}")  # sorts before every name
+        self._requirements: list[str] = []
+        self.routes_version = 0
+        self.routes = join_routes(self._tasks)
+
+    @property
+    def queue_order(self) -> str:
+        """The queues in order of preference, for one claim."""
+        if self._strict:
+            return self._fixed_order
+        # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
+        drawn = sorted(
+            self._queues, key=lambda queue: self._rng.random() ** (1 / queue[1]), reverse=True
+        )
+        return " ".join(name for name, _ in drawn)
+
+    def update_routes(self, routes: Iterable[str], *, version: int) -> None:
+        """Take over the routes with requirements that exist on the shard."""
+        self.routes_version = version
+        self._requirements = sorted(
+            route
+            for route in set(routes)
+            if any(
+                can_serve(route, agent.names, agent.role, agent.capabilities)
+                for agent in self._agents
+            )
+        )
+        self.routes = join_routes(self._tasks + self._requirements)
+
+    def routes_without(self, names: Collection[str]) -> str:
+        """`routes`, without those of tasks with these names."""
+        return join_routes(self._routes_without(names)) if names else self.routes
+
+    def _routes_without(self, names: Collection[str]) -> list[str]:
+        routes = self._tasks + self._requirements
+        return [route for route in routes if route.partition("@")[0] not in names]
+
+    def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
+        """The keys to block on while nothing is ready: their entries wake this child."""
+        return [
+            keys.marker(root, queue, route)
+            for queue, _ in self._queues
+            for route in (*self._routes_without(without), ANY_ROUTE)
+        ]
+
+
+def served_queues(
+    wanted: Sequence[tuple[str, int]], named: Iterable[str]
+) -> tuple[tuple[str, int], ...]:
+    """The queues to serve: the wanted ones, else `default` and those that the tasks name."""
+    if wanted:
+        return tuple(wanted)
+    return tuple((name, 1) for name in sorted({DEFAULT_QUEUE, *named}))

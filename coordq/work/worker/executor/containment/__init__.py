@@ -1,0 +1,1 @@
+"""Keeps handlers from damaging their process's event loop, forks, exit and directory."""

@@ -1,0 +1,77 @@
+"""Ends a process whatever threads, asyncio tasks and process pools its handlers have left."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import multiprocessing
+import os
+import sys
+import threading
+from typing import Final, NoReturn
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.terminal import traceback_lines, write_lines
+
+LEFTOVERS_S: Final = 2.0
+"""How long an exit waits for what handlers have left running."""
+EXIT_HANDLERS_S: Final = 3.0
+"""How long it then waits for `atexit` functions, which may send buffered reports."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+def flush_output() -> None:
+    """Flush stdout and stderr, which a handler may have closed or replaced."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+
+
+def exit_fork(error: BaseException | None) -> NoReturn:
+    """Exit as a program does that ends with `error`, but without the worker's exit handlers."""
+    code = 0 if error is None else 1
+    try:
+        if not isinstance(error, SystemExit):
+            if error is not None:
+                write_lines(traceback_lines(error), sys.stderr)
+        elif isinstance(error.code, int | None):
+            code = (error.code or 0) % 256
+        else:
+            write_lines([str(error.code)], sys.stderr)
+        flush_output()
+    finally:
+        os._exit(code)
+
+
+def exit_now(code: int) -> NoReturn:
+    """Kill what `multiprocessing` has started, and exit without waiting for threads."""
+    try:
+        logging.shutdown()
+        flush_output()
+        for process in multiprocessing.active_children():
+            process.kill()
+    finally:
+        os._exit(code)
+
+
+def force_exit_later(code: int) -> None:
+    """Exit with `code` after a few seconds, unless Python has ended normally by then."""
+    began = threading.Lock()
+    atexit.register(began.acquire, blocking=False)  # registered last, so it is called first
+
+    def force() -> None:
+        threading.Event().wait(LEFTOVERS_S)
+        if began.acquire(blocking=False):
+            _log.warning("a handler has left a thread or an asyncio task running: exiting anyway")
+            atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
+            exit_now(code)
+
+    def give_up() -> None:
+        threading.Event().wait(LEFTOVERS_S + EXIT_HANDLERS_S)
+        exit_now(code)
+
+    # Both now: Python starts no threads once it is shutting down.
+    BackgroundTasks.start_thread(force)
+    BackgroundTasks.start_thread(give_up)

@@ -1,0 +1,208 @@
+"""Executes in Redis what handlers ask of their context: checkpoints, new tasks, results of others.
+
+All runs of a child share one backend, which uses the worker's engine on the event loop. Handlers in
+threads hand their calls over, and block.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import math
+import os
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from functools import cached_property
+from typing import Any, Final, NoReturn, TypeVar
+
+from coordq.base.blocking_waits import blocking_call_hook
+from coordq.base.ids import child_id, shard_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call, chunks
+from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
+from coordq.work.flows.calls import add_dependent_task, add_tasks
+from coordq.work.flows.model import Edge, PlannedStep
+from coordq.work.flows.resolve_inputs import resolve_outcomes
+from coordq.work.flows.task_validation import CheckedTaskBuilder
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.tasks import operations
+from coordq.work.tasks.calls import task_data
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
+from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.result_refs import ParentOutcome
+from coordq.work.tasks.shards.api import flush_outbox
+from coordq.work.tasks.shards.placement import check_shards_exist
+from coordq.work.tasks.task_builder import TaskBuilder
+from coordq.work.worker.executor.input_loader import read_records
+
+T = TypeVar("T")
+GrownEdge = tuple[str, Edge]
+"""(id of the task that waits, what it waits for)."""
+SPAWNED_TTL_S: Final = 86_400
+"""How long the result of a spawned task without a flow is kept at least, by default."""
+BLOCKED_S: Final = 0.1
+"""A thread that waits longer, as for room in a queue, lets another one start."""
+STOPPED_S: Final = 5.0
+"""How long a run that is being stopped is kept from going on."""
+
+
+class ContextBackend:
+    """See `ContextBackendProtocol`. stop: called with a claim's member and the reason."""
+
+    def __init__(
+        self, engine: Callable[[], AsyncEngine], *, stop: Callable[[str, str], Any]
+    ) -> None:
+        self._get = engine
+        self._stop = stop
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._pid = os.getpid()
+
+    @cached_property
+    def _engine(self) -> AsyncEngine:
+        return self._get()
+
+    @cached_property
+    def _task_builder(self) -> TaskBuilder:
+        return TaskBuilder(self._engine.shards)
+
+    async def checkpoint(self, claim: Any, body: bytes, /) -> None:
+        """Save a state. If the claim is lost, the run is stopped instead."""
+        if not await self._engine.run(task_data.checkpoint(claim.key, body)):
+            await self._lost(claim)
+
+    async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
+        """Create a task; returns its id, which follows from parent and key."""
+        if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
+            await self.keep_tasks(claim, remote)
+            await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
+        try:
+            return await self._spawn(claim, child, child_id(claim.id, child.key))
+        except StaleClaim:
+            await self._lost(claim)
+        except TaskCancelled:
+            await self._lost(claim, "cancelled")
+
+    async def _spawn(self, claim: Any, child: SpawnRequest, task_id: str) -> str:
+        if claim.spec.flow and not child.detached:
+            (call,) = add_tasks(claim.spec.flow, [_flow_step(claim, child, task_id)])
+            await self._engine.run(as_spawn(call, claim.key, child, task_id))
+            return task_id
+        name, args, options = _task_without_flow(child)
+        options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
+        if child.after:
+            delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
+            order = self._task_builder.build(name, args, options, near=claim.id)
+            if order.template.spec.unique:
+                raise InvalidOption(
+                    "unique= cannot be combined with after=: a task that waits holds no unique "
+                    "key. Call ctx.wait_for first, and then spawn.",
+                    option="unique",
+                )
+            order = order._replace(id=task_id)
+            call = add_dependent_task(order, _edges(child), delay_ms=delay_ms)
+            await self._engine.run(as_spawn(call, claim.key, child, task_id))
+            return task_id
+        order = self._task_builder.build(name, args, options, near=claim.id)
+        task_id = child_id(claim.id, child.key, shard_of(order.id))
+        order = order._replace(id=task_id)
+        if shard_of(task_id) != shard_of(claim.id):
+            if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
+                return first
+            await self._flush_outbox(claim, [task_id])
+
+        def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
+            plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
+            return as_spawn(plain, claim.key, child, task_id, strict=strict)
+
+        receipt = await operations.enqueue(self._engine, order, make_call)
+        return receipt.id
+
+    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+        """Keep tasks while the claim's task can run again. If the claim is lost, stop the run."""
+        check_shards_exist(ids, self._engine.shards)
+        for page in chunks(ids):
+            if not await self._engine.run(keep_tasks(claim.key, page)):
+                await self._lost(claim)
+        await self._flush_outbox(claim, ids)
+
+    async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
+        """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
+        for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
+            await flush_outbox(self._engine, shard_of(claim.id), shard)
+
+    async def add_tasks(
+        self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
+    ) -> None:
+        """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
+        try:
+            for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
+                await self._engine.run(call)
+        except StaleClaim:
+            await self._lost(claim)
+
+    async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
+        """For each task, which one replaces it and how that one ended. Raises TaskNotFound."""
+        stands: dict[str, str] = {}
+        plan = resolve_outcomes(ids, replaced_by=stands)
+        try:
+            wanted = next(plan)
+            while True:
+                wanted = plan.send(await read_records(self._engine, wanted))
+        except StopIteration as end:
+            found: dict[str, ParentOutcome] = end.value
+        return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}
+
+    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+        """Run a coroutine on the event loop, and wait for it in the calling thread."""
+        if os.getpid() != self._pid:
+            work.close()
+            raise CoordqError(
+                "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
+            )
+        if threading.get_ident() == self._thread:
+            work.close()
+            raise CoordqError(
+                "The context of a sync handler was asked for a blocking call on the event loop,"
+                " where hooks run: make the call in the handler."
+            )
+        try:
+            future = asyncio.run_coroutine_threadsafe(work, self._loop)
+            if concurrent.futures.wait([future], BLOCKED_S).done:
+                return future.result()
+            with blocking_call_hook.get()():
+                return future.result()
+        except concurrent.futures.CancelledError:
+            raise asyncio.CancelledError from None
+
+    async def _lost(self, claim: Any, reason: str = "lost") -> NoReturn:
+        """Stop the run from outside, as every other stop does."""
+        self._loop.call_soon(self._stop, claim.key, reason)
+        await asyncio.sleep(STOPPED_S)
+        raise asyncio.CancelledError
+
+
+def _flow_step(claim: Any, child: SpawnRequest, task_id: str) -> PlannedStep:
+    """The task as a step of the claim's flow. Raises the InvalidInput errors."""
+    asked = CheckedTaskBuilder(claim.spec.flow, {}).check(
+        child.key, child.task, child.args, child.options
+    )
+    key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
+    parents = _edges(child)
+    return PlannedStep(
+        task_id, key, asked.template, asked.args, delay_ms=asked.delay_ms, parents=parents
+    )
+
+
+def _edges(child: SpawnRequest) -> tuple[Edge, ...]:
+    return tuple(Edge(one) for one in child.after)
+
+
+def _task_without_flow(child: SpawnRequest) -> tuple[str, Any, dict[str, Any]]:
+    """Name, arguments and options of a task without a flow. Raises the InvalidInput errors."""
+    task = child.task
+    if not isinstance(task, TaskFunction):
+        return task, child.args, dict(child.options)
+    return (task.options(**child.options) if child.options else task).item(**(child.args or {}))

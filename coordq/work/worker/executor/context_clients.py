@@ -1,0 +1,54 @@
+"""The clients behind `ctx.client`, made when needed: one for async handlers, one for sync ones."""
+
+from __future__ import annotations
+
+from threading import Lock
+from typing import Any, Final
+
+import coordq
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.sync_engine import Engine
+
+REDIS_TIMEOUT_S: Final = 10.0
+"""After so long without Redis a handler gets an error; the worker itself waits for ever."""
+
+
+class ContextClients:
+    """Makes clients for the worker's namespace, with the address that its engine uses."""
+
+    def __init__(self, engine: AsyncEngine, consensus: str | None = None) -> None:
+        self._consensus = consensus
+        self._engine = engine
+        self._async: coordq.AsyncClient | None = None
+        self._sync: coordq.Client | None = None
+        self._lock = Lock()
+
+    def get(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
+        """The client for async handlers, if called on the event loop, or the one for threads."""
+        with self._lock:
+            return self._get_async() if asynchronous else self._get_sync()
+
+    def _get_async(self) -> coordq.AsyncClient:
+        if self._async is None:
+            known = self._engine
+            engine = AsyncEngine(
+                known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
+            )
+            engine.shards = known.shards  # as agreed on when the worker connected
+            self._async = coordq.AsyncClient(engine, consensus=self._consensus)
+        return self._async
+
+    def _get_sync(self) -> coordq.Client:
+        if self._sync is None:
+            known = self._engine
+            engine = Engine(known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
+            engine.shards = known.shards
+            self._sync = coordq.Client(engine, consensus=self._consensus)
+        return self._sync
+
+    async def close(self) -> None:
+        """Close the clients that were made."""
+        if self._async is not None:
+            await self._async.close()
+        if self._sync is not None:
+            self._sync.close()

@@ -1,0 +1,146 @@
+"""One run of a task, and how it is stopped.
+
+A run is stopped by cancelling its asyncio task. The first reason counts, except that "lost"
+overrides: when another worker has the claim, there is nothing to report. A handler that goes on
+regardless is cancelled again, every `grace_s` seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context import Context
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.control_exceptions import Suspended
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+def is_current_task(task: asyncio.Task[Any] | None) -> bool:
+    """Whether the caller runs in this asyncio task; not so when the garbage collector closes it."""
+    try:
+        return asyncio.current_task() is task
+    except RuntimeError:
+        return False
+
+
+class Execution:
+    """One run of a task, in the asyncio task that created this object."""
+
+    __slots__ = (
+        "_cancellations",
+        "_grace_s",
+        "_task",
+        "_timer",
+        "claim",
+        "ctx",
+        "ended",
+        "handler",
+        "phase",
+        "reason",
+    )
+
+    def __init__(self, claim: Claim, handler: Handler, *, grace_s: float) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.claim = claim
+        self.handler = handler
+        self.ctx: Context | None = None
+        self.reason: str | None = None
+        """Why it was told to stop, if it was."""
+        self.phase = "exception"
+        """The reason of a failure if an exception is raised now."""
+        self.ended = False
+        """The handler has ended: it cannot be stopped any more."""
+        self._task: asyncio.Task[Any] = task
+        self._timer: asyncio.TimerHandle | None = None
+        self._cancellations = 0
+        self._grace_s = grace_s
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the current asyncio task is the one of this run."""
+        return is_current_task(self._task)
+
+    @property
+    def timeout_ms(self) -> int:
+        """The timeout: of the task, else of its handler; 0 for none."""
+        return self.claim.spec.timeout_ms or self.handler.timeout_ms
+
+    @property
+    def suspension(self) -> Suspended | None:
+        """What the handler waits for, if it was suspended: then the run is over."""
+        return None if self.ctx is None else self.ctx.stop_reason
+
+    def deadline(self) -> float | None:
+        """When the run will be stopped, in monotonic seconds: its timeout, or the total timeout.
+
+        Redis decides about the latter, and says with the claim how much of it is left. So neither
+        our own clock nor the producer's matters.
+        """
+        total_ms, timeout_ms = self.claim.spec.total_timeout_ms, self.timeout_ms
+        if not total_ms:
+            return clock.monotonic() + timeout_ms / 1000 if timeout_ms else None
+        left_ms = total_ms if self.claim.total_left_ms is None else self.claim.total_left_ms
+        return clock.monotonic() + min(left_ms, timeout_ms or left_ms) / 1000
+
+    def set_timeout(self, timeout_ms: int) -> None:
+        """Stop the run after `timeout_ms`, with the reason "timeout"."""
+        self._timer = self._task.get_loop().call_later(timeout_ms / 1000, self.stop, "timeout")
+
+    def mark_ended(self) -> None:
+        """Note that the handler has ended. If it was not stopped before, it cannot be now."""
+        self.ended = self.reason is None
+
+    def stop(self, reason: str) -> bool:
+        """Stop the run. False if it is too late."""
+        if self.ended:
+            return False
+        first = self.reason is None
+        if first or reason == "lost":
+            self.reason = reason
+        if self.ctx is not None:
+            self.ctx.stop()
+        if first:
+            self._cancel()
+        return True
+
+    def _cancel(self) -> None:
+        if self.ended:
+            return
+        if self._cancellations:
+            _log.warning("task %s (%s) does not stop", self.claim.id, self.claim.name)
+        self._cancellations += 1
+        self._task.cancel()
+        self._stop_timer()
+        self._timer = self._task.get_loop().call_later(self._grace_s, self._cancel)
+
+    def undo_cancellation(self, error: asyncio.CancelledError | None) -> None:
+        """Undo our own cancellations; raise `error` if somebody else's remains."""
+        self.ended = True
+        self._stop_timer()
+        for _ in range(self._cancellations):
+            self._task.uncancel()
+        self._cancellations = 0
+        if error is not None and self._task.cancelling():
+            raise error
+
+    def __str__(self) -> str:
+        return f"task {self.claim.id} ({self.claim.name})"
+
+    def close(self) -> None:
+        """End the run: no timer fires any more, and reports of a late thread are dropped."""
+        self._stop_timer()
+        if self.ctx is not None:
+            self.ctx.close()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -1,0 +1,127 @@
+"""Loads what a claimed task needs before it runs: results of its parents, and its saved state.
+
+Most tasks need nothing, which two quick checks find out. For the others Redis is asked once for all
+that were claimed in the same iteration of the event loop, because a task that joins a thousand
+parents rarely comes alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import replace
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import shard_of
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidArguments, UnrecognizedData
+from coordq.work.flows.resolve_inputs import INPUTS_MARKER, Plan, resolve
+from coordq.work.handlers.wait_state import read_saved_state
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.calls.task_data import get_checkpoints
+
+Waiting = tuple[Claim, asyncio.Future[Claim]]
+
+
+def needs_inputs(claim: Claim) -> bool:
+    """Whether inputs or saved state must be loaded before a claim can run."""
+    return claim.has_checkpoint or INPUTS_MARKER in claim.args
+
+
+async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:
+    """The records of tasks on any shards; None for those without one."""
+    found: dict[str, bytes | None] = {}
+    for group in by_shard(sorted(ids)):
+        shard = shard_of(group[0])
+        root = keys.root(engine.namespace, shard)
+        texts = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
+        found |= zip(group, texts, strict=True)
+    return found
+
+
+class InputLoader:
+    """Completes claims, all those of one iteration of the event loop together."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._waiting: list[Waiting] = []
+        self._tasks = BackgroundTasks()
+
+    async def load(self, claim: Claim) -> Claim:
+        """The claim with its inputs among the arguments, and with the task's saved state.
+
+        Raises InvalidArguments if an input cannot be loaded, and the errors of the engine.
+        """
+        loop = asyncio.get_running_loop()
+        if not self._waiting:
+            loop.call_soon(self._start)
+        answer: asyncio.Future[Claim] = loop.create_future()
+        self._waiting.append((claim, answer))
+        return await answer
+
+    def _start(self) -> None:
+        batch, self._waiting = self._waiting, []
+        self._tasks.start(self._load_all(batch))
+
+    async def _load_all(self, batch: list[Waiting]) -> None:
+        try:
+            batch = await self._add_states(batch)
+            await self._resolve_inputs(batch)
+        except Exception as error:  # noqa: BLE001 - raised where the claims are awaited
+            for _, answer in batch:
+                if not answer.done():
+                    answer.set_exception(error)
+
+    async def _add_states(self, batch: list[Waiting]) -> list[Waiting]:
+        """The same claims, with the saved states of their tasks."""
+        kept: dict[str, dict[str, bytes]] = {}
+        for group in by_shard([claim.id for claim, _ in batch if claim.has_checkpoint]):
+            found = await self._engine.run(get_checkpoints(shard_of(group[0]), group))
+            kept |= zip(group, found, strict=True)
+        return [one if one[0].id not in kept else _with_state(one, kept) for one in batch]
+
+    async def _resolve_inputs(self, batch: list[Waiting]) -> None:
+        """Advance the plans of all claims together, until each has its arguments."""
+        open_: list[tuple[Waiting, Plan, Collection[str]]] = []
+        for one in batch:
+            plan = resolve(one[0].args)
+            _advance(one, plan, None, open_)
+        while open_:
+            found = await read_records(self._engine, {task for _, _, ids in open_ for task in ids})
+            step, open_ = open_, []
+            for one, plan, _ in step:
+                _advance(one, plan, found, open_)
+
+
+def _with_state(one: Waiting, kept: dict[str, dict[str, bytes]]) -> Waiting:
+    claim, answer = one
+    try:
+        return replace(claim, saved_state=read_saved_state(kept[claim.id])), answer
+    except READ_ERRORS as error:
+        if not answer.done():
+            answer.set_exception(UnrecognizedData(f"its saved state: {error!r:.200}", id=claim.id))
+        return one
+
+
+def _advance(
+    one: Waiting,
+    plan: Plan,
+    found: dict[str, bytes | None] | None,
+    open_: list[tuple[Waiting, Plan, Collection[str]]],
+) -> None:
+    """Advance a plan to its next question, or to its end."""
+    claim, answer = one
+    if answer.done():
+        return  # its run was cancelled
+    try:
+        ids = next(plan) if found is None else plan.send(found)
+        open_.append((one, plan, ids))
+    except StopIteration as end:
+        answer.set_result(replace(claim, args=end.value))
+    except InvalidArguments as error:
+        answer.set_exception(error)
+    except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
+        answer.set_exception(UnrecognizedData(f"its arguments: {error!r:.200}", id=claim.id))

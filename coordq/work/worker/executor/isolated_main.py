@@ -1,0 +1,200 @@
+"""The process of a task with `isolation="process"`; isolated_process.py is the worker's side."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import blocking_waits
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.terminal import traceback_lines, write_lines
+from coordq.errors import CoordqError, InvalidInput
+from coordq.work.handlers.wait_state import SavedState
+from coordq.work.process import exit_deadline, logs
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.spec import read_spec
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.event_loop import run_until_done
+from coordq.work.worker.executor.containment.process_exit import exit_now, flush_output
+from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.isolated_process import LENGTH, frame
+from coordq.work.worker.executor.loader import load
+from coordq.work.worker.executor.thread_pool import ThreadPool
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.progress import Progress
+
+THREADS: Final = 4
+
+
+class _ParentPipe:
+    """Sends messages to the worker, from any thread. It is also the run's reporter."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+
+    def send(self, *message: Any) -> None:
+        if os.getpid() != self._pid:
+            return  # a fork has no socket
+        with self._lock:
+            self._sock.sendall(frame(list(message)))
+
+    def progress(self, _: Any, progress: Progress, /) -> None:
+        self.send("progress", progress.to_json())
+
+    def log(self, _: Any, line: str, /) -> None:
+        self.send("log", line)
+
+
+def _read_job(sock: socket.socket) -> dict[str, Any]:
+    with sock.makefile("rb") as stream:
+        (size,) = LENGTH.unpack(stream.read(LENGTH.size))
+        job: dict[str, Any] = json.loads(stream.read(size))[1]
+    return job
+
+
+def _die_with_worker(sock: socket.socket) -> None:
+    """Wait until the worker closes the socket, then kill this process and all that it started."""
+    while True:
+        try:
+            if sock.recv(1):
+                continue
+        except OSError:
+            pass
+        os.killpg(0, signal.SIGKILL)
+
+
+async def _run(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> TaskOutcome | None:
+    claim = _claim(job)
+    blocking_waits.served_namespaces.add(job["namespace"])
+    blocking_waits.wait_observer.set(lambda _, change, queue: pipe.send("wait", change, queue))
+    clients: list[ContextClients] = []
+    facts = _engine_facts(job)  # before the handler can change the environment or the folder
+
+    def provide(asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
+        if not clients:
+            clients.append(ContextClients(facts, job["consensus"]))
+        return clients[0].get(asynchronous)
+
+    def engine() -> AsyncEngine:
+        found: AsyncEngine = provide(True).engine  # noqa: FBT003 - as above
+        return found
+
+    executor = Executor(
+        {handler.name: handler},
+        reporter=pipe,
+        provider=provide,
+        threads=threads,
+        result_max=job["result_max"],
+        engine=engine,
+    )
+    await executor.boot()
+    outcome = await executor.run(claim)
+    await executor.close()
+    for made in clients:
+        await made.close()
+    return outcome
+
+
+def _claim(job: dict[str, Any]) -> Claim:
+    spec = read_spec(job["spec"].encode())
+    numbers = (job["fence"], job["version"], job["attempt"], job["crashes"])
+    memory = SavedState(**job["saved_state"]) if job["saved_state"] else None
+    return Claim(job["id"], *numbers, spec, job["args"].encode(), job["member"], saved_state=memory)
+
+
+def _load(targets: Sequence[str], name: str) -> Handler:
+    """The task's handler, to be run in this process. Raises InvalidInput (invalid-agent)."""
+    for agent in load(targets).agents:
+        if name in agent.handlers:
+            handler = agent.handlers[name]
+            handler.isolation = "none"
+            return handler
+    raise InvalidInput(
+        f"a fresh process found no task {name!r} in {', '.join(targets)}.", code="invalid-agent"
+    )
+
+
+def _engine_facts(job: dict[str, Any]) -> Any:
+    """The part of the worker's engine that `ContextClients` reads."""
+    from coordq.engine.redis_url import parse
+
+    address = parse(job["url"], namespace=job["namespace"])
+    return SimpleNamespace(address=address, shards=job["shards"])
+
+
+def _outcome_message(outcome: TaskOutcome) -> tuple[Any, ...]:
+    return "outcome", outcome.kind, outcome.body.decode(), outcome.delay_ms, outcome.units
+
+
+def _run_and_report(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> None:
+    """Send the outcome before the loop closes, which waits for what the handler has left on it."""
+    with contextlib.closing(threads), asyncio.Runner() as runner:
+        try:
+            outcome = run_until_done(runner.get_loop(), _run(job, pipe, handler, threads))
+        except CoordqError as error:
+            pipe.send("unloadable", str(error))
+        except BaseException as error:  # noqa: BLE001 - a crash, in whichever thread this runs
+            write_lines(traceback_lines(error), sys.stderr)
+            exit_now(1)
+        else:
+            flush_output()
+            pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
+
+
+def _change_directory(folder: str) -> None:
+    with contextlib.suppress(OSError):  # a deploy may have removed it
+        os.chdir(folder)
+
+
+def main() -> None:
+    """Run the one task that the worker sends over the inherited socket."""
+    sock = socket.socket(fileno=int(sys.argv[1]))
+    forks.close_in_forks(sock)
+    forks.install()
+    exit_deadline.set_alarm_on_parent_exit()
+    job = _read_job(sock)
+    if job["logs"]:
+        logs.configure(**job["logs"], everything=True)
+    BackgroundTasks.start_thread(_die_with_worker, sock)
+    pipe = _ParentPipe(sock)
+    sys.path[:] = job["path"]
+    _change_directory(job["import_cwd"])
+    try:
+        handler = _load(job["targets"], _claim(job).name)
+    except CoordqError as error:
+        pipe.send("unloadable", str(error))
+        return
+    _change_directory(job["cwd"])
+    if handler.is_async:
+        _run_and_report(job, pipe, handler, ThreadPool(THREADS))
+        return
+    # A sync handler gets the main thread, which signal handlers and some libraries need.
+    threads = ThreadPool(1)
+    work = threads.adopt_thread()
+    loop_thread = BackgroundTasks.start_thread(_run_and_report, job, pipe, handler, threads)
+    work()
+    loop_thread.join()
+
+
+if __name__ == "__main__":
+    main()

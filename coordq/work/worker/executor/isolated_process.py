@@ -1,0 +1,183 @@
+"""Runs one task in a process of its own: `isolation="process"`.
+
+This is for code that leaks, crashes, holds the GIL or must be stoppable at any moment. The process
+is started anew (never forked: the worker has threads), loads the same targets, runs the one task
+with its dependencies and middleware, and sends the outcome over a socket. Both sides use JSON,
+never pickle; each message begins with its length.
+
+The process leads a process group, which is killed when the task is stopped or has ended, so nothing
+that it started stays behind. It kills its group itself when the worker's end of the socket closes:
+when the worker dies, its isolated tasks die as well. Its stdout and stderr are the worker's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import struct
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.blocking_waits import report_wait
+from coordq.errors import InvalidInput
+from coordq.work.process import logs
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.progress import read_progress
+from coordq.work.tasks.spec import write_spec
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.working_directory import working_directory
+from coordq.work.worker.executor.outcomes import Crashed
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context import ReporterProtocol
+
+FRAME_MAX: Final = 256 * 1024 * 1024
+EXIT_S: Final = 2.0
+"""How long the process may take to exit after it has sent the outcome."""
+THREADS: Final = 4
+LENGTH: Final = struct.Struct(">I")
+_ROOT: Final = str(Path(__file__).resolve().parents[4])
+# Finds coordq where the worker found it, also in a checkout that is not installed.
+# The module runs as the main one, which multiprocessing imports in the processes that it spawns.
+_START: Final = (
+    "import runpy, sys; sys.path.append(sys.argv[2]); "
+    "runpy.run_module('coordq.work.worker.executor.isolated_main', None, '__main__', "
+    "alter_sys=True)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Isolation:
+    """What the process of an isolated task must know of the worker.
+
+    targets: what the worker's agents were loaded from.
+    url, namespace, shards, consensus: where `ctx.client` connects to.
+    cwd: the folder in which the process runs, wherever a handler has gone since.
+    """
+
+    targets: Sequence[str] = ()
+    url: str | None = None
+    namespace: str | None = None
+    shards: int = 1
+    consensus: str | None = None
+    cwd: str = field(default_factory=os.getcwd)
+
+
+def frame(message: list[Any]) -> bytes:
+    """A message as bytes: its length, then JSON."""
+    body = json.dumps(message, ensure_ascii=False).encode(errors="replace")
+    return LENGTH.pack(len(body)) + body
+
+
+async def run_isolated(
+    claim: Claim,
+    isolation: Isolation,
+    *,
+    reporter: ReporterProtocol,
+    remaining_s: float | None,
+    result_max: int,
+) -> TaskOutcome | None:
+    """Run a claim's task in a new process and return its outcome; None if the claim was lost.
+
+    When cancelled, kills the process and its whole group. Raises Crashed if the process ended
+    without an outcome, InvalidInput (invalid-agent) if it could not load the task.
+    """
+    ours, theirs = socket.socketpair()
+    forks.close_in_forks(ours)
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT),
+            stdin=asyncio.subprocess.DEVNULL,
+            pass_fds=(theirs.fileno(),),
+            start_new_session=True,
+        )
+    except BaseException:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+    writer: asyncio.StreamWriter | None = None
+    try:
+        reader, writer = await asyncio.open_connection(sock=ours)
+        writer.write(frame(["job", _job(claim, isolation, remaining_s, result_max)]))
+        return await _listen(reader, claim, reporter, process)
+    finally:
+        if writer is not None:
+            writer.close()
+        _kill_group(process.pid)
+        await process.wait()
+
+
+def _job(
+    claim: Claim, isolation: Isolation, remaining_s: float | None, result_max: int
+) -> dict[str, Any]:
+    left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
+    return {
+        "id": claim.id,
+        "fence": claim.fence,
+        "version": claim.version,
+        "attempt": claim.attempt,
+        "crashes": claim.crashes,
+        "spec": write_spec(replace(claim.spec, timeout_ms=left_ms)),
+        "args": claim.args.decode(),
+        "member": claim.key,
+        "saved_state": claim.saved_state and claim.saved_state.to_json(),
+        "result_max": result_max,
+        "targets": list(isolation.targets),
+        "import_cwd": working_directory.at_import or isolation.cwd,
+        "cwd": isolation.cwd,
+        "path": [str(entry) for entry in sys.path],
+        "url": isolation.url,
+        "namespace": isolation.namespace,
+        "shards": isolation.shards,
+        "consensus": isolation.consensus,
+        "logs": logs.configured,
+    }
+
+
+async def _listen(
+    reader: asyncio.StreamReader,
+    claim: Claim,
+    reporter: ReporterProtocol,
+    process: asyncio.subprocess.Process,
+) -> TaskOutcome | None:
+    """Pass on what the process reports, until it sends the outcome."""
+    while (message := await _receive(reader)) is not None:
+        match message:
+            case ["progress", facts] if (progress := read_progress(facts)) is not None:
+                reporter.progress(claim, progress)
+            case ["log", line]:
+                reporter.log(claim, line)
+            case ["wait", change, queue]:
+                report_wait(change, queue)
+            case ["unloadable", text]:
+                raise InvalidInput(text, code="invalid-agent")
+            case ["lost"]:
+                return None
+            case ["outcome", kind, body, delay_ms, units]:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), EXIT_S)
+                return TaskOutcome(kind, claim.id, claim.fence, body.encode(), delay_ms, units)
+    raise Crashed(await process.wait())
+
+
+async def _receive(reader: asyncio.StreamReader) -> Any:
+    """The next message; None when the process has closed the socket."""
+    try:
+        (size,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
+        return json.loads(await reader.readexactly(size)) if size <= FRAME_MAX else None
+    except (asyncio.IncompleteReadError, ConnectionError, ValueError):
+        return None
+
+
+def _kill_group(leader: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, signal.SIGKILL)

@@ -1,0 +1,546 @@
+"""Turns targets (a file, a folder, a module, `place:object`) into agents.
+
+Targets are imported as `python -m` would: the current folder is importable, and a file has the name
+by which its application imports it (`loader.py`). Still, a user's `redis.py` is not what
+`import redis` finds, two folders may both have an `echo.py`, and `from ._shared import x` works.
+
+What cannot be loaded raises an InvalidInput (invalid-agent) that names file, line and cause, and
+leaves nothing
+behind: no module, no agent, no entry on `sys.path`.
+
+Decides under which name a worker's file is imported, and what that needs on `sys.path`.
+
+A file gets the name by which its application imports it (`myapp/tasks.py` is `myapp.tasks`), so
+that it runs once. A file without such a name, or whose name belongs to a library, is imported from
+a *private package* that is named after its folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import re
+import sys
+import traceback
+from collections.abc import Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, spec_from_file_location
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import coordq
+from coordq.base.content_hash import short_hash
+from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
+from coordq.work.handlers.agent import Agent
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from types import ModuleType
+
+    from coordq.work.handlers.handler import Handler
+
+WATCHED_MAX: Final = 5000
+FOLDERS_MAX: Final = 2000
+"""Limits of files that `watched` returns and folders that it reads: a target may be `/`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The agents of the targets, in order and each once, and the files to watch."""
+
+    agents: list[Agent]
+    files: list[Path]
+
+
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """A parsed target: either a path or a module, and perhaps an object in it."""
+
+    text: str
+    path: Path | None
+    module: str
+    attribute: str
+
+    @property
+    def folder(self) -> Path | None:
+        """The folder of its files; None for a module."""
+        if self.path is None:
+            return None
+        return self.path if self.path.is_dir() else self.path.parent
+
+    @property
+    def root(self) -> Path | None:
+        """The folder of the application around a file or folder, if there is one."""
+        folder = self.folder
+        # The name `workers` is left to the user's own folder.
+        return None if folder is None or folder in _builtin_places() else import_root(folder)
+
+    @property
+    def files(self) -> list[Path]:
+        """The files to import, in order; none for a module."""
+        if self.path is None:
+            return []
+        if not self.path.is_dir():
+            return [self.path]
+        alone = sorted(file for file in self.path.glob("*.py") if _stands_alone(file))
+        return [*self.path.glob("__init__.py"), *alone]
+
+
+def load(targets: Sequence[str]) -> Loaded:
+    """Import every target and collect its agents.
+
+    A target is a file (`app/crawl.py`), a folder (`./app`: each `.py` in it, except tests and
+    names that start with `_`), a module (`app.crawl`), or any of the first and third with an
+    object (`app/crawl.py:agent`). Like an import, loading the same place twice in one process
+    gives the same objects.
+
+    Raises InvalidInput (invalid-agent) for a target that does not exist, does not import or holds
+    no agent, and for two agents with a task of the same name. Facts: target, file, line, cause.
+    """
+    if not targets:
+        raise InvalidInput(
+            "nothing to load: name a file, a folder or a module.", code="invalid-agent", target=""
+        )
+    modules, path = set(sys.modules), list(sys.path)
+    parsed = [_parse(text) for text in targets]
+    try:
+        _extend_path(parsed)
+        agents = _distinct([agent for target in parsed for agent in _agents_of(target)])
+    except BaseException:
+        _forget(modules, parsed)
+        sys.path[:] = path
+        raise
+    return Loaded(agents, source_files(targets))
+
+
+def source_files(targets: Sequence[str]) -> list[Path]:
+    """The Python files whose changes are a reason to load the targets again.
+
+    They are found on disk without importing anything, so this works for targets that do not load
+    (yet), and in a worker's parent process, which never runs the user's code. Targets that do not
+    exist add nothing.
+    """
+    files: dict[Path, None] = {}
+    for text in targets:
+        try:
+            target = _parse(text)
+        except InvalidInput as error:
+            if not is_error(error, "invalid-agent"):
+                raise
+            continue
+        for file in _sources(target):
+            files.setdefault(file)
+            if len(files) >= WATCHED_MAX:
+                return list(files)
+    return list(files)
+
+
+def application_folders(targets: Sequence[str]) -> list[str]:
+    """The folders of the applications around the targets, from which those may import."""
+    roots = []
+    for text in targets:
+        with suppress_errors("invalid-agent"):
+            roots.append(_parse(text).root)
+    return [str(root) for root in dict.fromkeys(roots) if root]
+
+
+def builtin_workers() -> Path:
+    """The folder of the agents that come with coordq: in the wheel, or beside a checkout.
+
+    Raises CoordqError (script-missing) if there is none, because the installation is incomplete.
+    """
+    for folder in _builtin_places():
+        if (folder / "echo.py").is_file():
+            return folder
+    package = coordq.__path__[0]
+    raise CoordqError(
+        f"workers/ is not in {package}: install coordq again.", code="script-missing", place=package
+    )
+
+
+def _builtin_places() -> tuple[Path, Path]:
+    package = Path(coordq.__path__[0]).resolve()
+    return package / "workers", package.parent / "workers"
+
+
+# Targets
+
+
+def _parse(text: str) -> _Target:
+    """Parse a target. What exists as a path is a path; anything else must be a module's name."""
+    whole = Path(text)
+    if whole.exists():
+        return _parse_place(text, text, "")
+    place, colon, attribute = text.rpartition(":")
+    if not colon:
+        place, attribute = text, ""
+    elif not all(part.isidentifier() for part in attribute.split(".")):
+        raise _refusal(text, f"{attribute!r} cannot be the name of an object")
+    return _parse_place(text, place, attribute)
+
+
+def _parse_place(text: str, place: str, attribute: str) -> _Target:
+    path = Path(place)
+    dotted = bool(place) and all(part.isidentifier() for part in place.split("."))
+    if dotted and (path / "__init__.py").is_file() and path.resolve() not in _builtin_places():
+        return _Target(text, None, place, attribute)  # a real package: its imports say `place.x`
+    if place and path.exists():
+        return _Target(text, _loadable(text, path, attribute), "", attribute)
+    if dotted and not place.endswith(".py"):
+        return _Target(text, None, place, attribute)
+    raise _refusal(text, "there is no such file or folder, and it cannot be the name of a module")
+
+
+def _loadable(text: str, path: Path, attribute: str) -> Path:
+    if path.is_dir():
+        if attribute:
+            raise _refusal(text, "a folder has no objects; name the file that defines it")
+        return path.resolve()
+    if path.suffix != ".py":
+        raise _refusal(text, "it is not a Python file (.py)")
+    return path.resolve()
+
+
+def _refusal(text: str, cause: str) -> InvalidInput:
+    return InvalidInput(
+        f"cannot load {text!r}: {cause}.", code="invalid-agent", target=text, cause=cause
+    )
+
+
+# Importing
+
+
+def _extend_path(targets: Sequence[_Target]) -> None:
+    importlib.invalidate_caches()  # the finder's listing may miss a file written a moment ago
+    files = [file for target in targets for file in target.files]
+    for root in (Path.cwd(), *(target.root for target in targets)):
+        if root is not None:
+            add_to_path(root, files)
+
+
+def _agents_of(target: _Target) -> list[Agent]:
+    modules = list(_modules(target))
+    agents = [one for module in modules for one in _agents_in(module)]
+    if target.attribute:
+        agents = [_named(target, modules[0])]
+    if not agents:
+        raise _refusal(target.text, "it defines no agent (agent = Agent('name'))")
+    handlers = [one for agent in agents for one in agent.handlers_and_listeners]
+    if not handlers:
+        raise _refusal(target.text, "its agents have no tasks (@agent.task) and no listeners")
+    for handler in handlers:
+        handler.source = _source_of(handler, target)
+        with _located(handler):
+            handler.prepare()
+    return agents
+
+
+def _agents_in(module: ModuleType) -> list[Agent]:
+    return [value for value in vars(module).values() if isinstance(value, Agent)]
+
+
+def _source_of(handler: Handler, target: _Target) -> str:
+    """The smallest target that contains a handler, for the process of an isolated task."""
+    module = sys.modules.get(handler.fn.__module__)
+    if module is None or not any(one is handler.agent for one in _agents_in(module)):
+        return str(target.path) if target.path else target.text
+    if module.__name__.startswith(APP) or _is_in(module, target.folder):
+        return str(module.__file__)
+    return module.__name__
+
+
+def _is_in(module: ModuleType, folder: Path | None) -> bool:
+    file = getattr(module, "__file__", None)
+    return isinstance(file, str) and Path(file).parent == folder
+
+
+def _named(target: _Target, module: ModuleType) -> Agent:
+    found: object = module
+    for part in target.attribute.split("."):
+        found = getattr(found, part, None)
+    if isinstance(found, Agent):
+        return found
+    what = "does not exist" if found is None else f"is {type(found).__name__}, not an Agent"
+    raise _refusal(target.text, f"{target.attribute!r} {what}")
+
+
+def _modules(target: _Target) -> Iterator[ModuleType]:
+    if target.path is None:
+        yield _import_module(target)
+    root = target.root
+    for file in target.files:
+        yield _import_file(target.text, file, root)
+
+
+def _stands_alone(file: Path) -> bool:
+    """Whether a file in a folder is loaded by itself: not if private, a test or a set-up file."""
+    stem = file.stem
+    if stem.startswith(("_", ".", "test_")) or stem.endswith("_test"):
+        return False
+    return stem not in {"conftest", "setup"} and file.is_file()
+
+
+def _import_file(text: str, file: Path, root: Path | None) -> ModuleType:
+    if "." in file.stem:
+        raise _refusal(text, f"the name {file.name!r} has a dot in it; rename the file")
+    with _explained(text, file.parent):
+        return importlib.import_module(module_name(file, root))
+
+
+def _import_module(target: _Target) -> ModuleType:
+    here = str(Path.cwd())
+    place = _module_place(target.module)
+    if place is None and target.module.partition(".")[0] not in sys.modules:
+        raise _refusal(target.text, f"there is no file, folder or module of this name in {here}")
+    with _explained(target.text, place):
+        return importlib.import_module(target.module)
+
+
+def _forget(before: set[str], targets: Sequence[_Target]) -> None:
+    """Drop the targets' modules imported since `before`, so that a retry starts anew."""
+    folders = {target.folder for target in targets}
+    for name in sys.modules.keys() - before:
+        if name.startswith(APP) or any(_is_in(sys.modules[name], one) for one in folders):
+            del sys.modules[name]
+
+
+# Explaining errors
+
+
+@contextmanager
+def _explained(text: str, folder: Path | None) -> Iterator[None]:
+    """Turn whatever an import raises into an InvalidInput that says where and why."""
+    try:
+        yield
+    except (Exception, SystemExit) as error:
+        file, line = _place_of(error, folder)
+        cause = str(error) if is_error(error, "invalid-agent") else _one_line(error)
+        cause += _relative_hint(error, folder)
+        where = f"{_short(file)}:{line}: " if file else ""
+        message = f"cannot load {text!r}: {where}{cause}"
+        raise InvalidInput(
+            message, code="invalid-agent", target=text, file=file, line=line, cause=cause
+        ) from error
+
+
+@contextmanager
+def _located(handler: Handler) -> Iterator[None]:
+    """Put the place of a handler in front of the message of its InvalidInput (invalid-agent)."""
+    try:
+        yield
+    except InvalidInput as error:
+        if not is_error(error, "invalid-agent"):
+            raise
+        file, line = _defined_at(handler)
+        message = f"{_short(file)}:{line}: {error}"
+        raise InvalidInput(
+            message, code="invalid-agent", file=file, line=line, cause=str(error)
+        ) from error
+
+
+def _one_line(error: BaseException) -> str:
+    if isinstance(error, SyntaxError):
+        return f"{type(error).__name__}: {error.msg}"
+    return traceback.format_exception_only(error)[-1].strip()
+
+
+def _place_of(error: BaseException, folder: Path | None) -> tuple[str, int]:
+    """The last line of the user's own code in a traceback; for a syntax error the wrong line."""
+    if isinstance(error, SyntaxError) and error.filename and os.path.isfile(error.filename):  # noqa: PTH113
+        return error.filename, error.lineno or 0
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [one for one in frames if folder and Path(one.filename).is_relative_to(folder)]
+    return (own[-1].filename, own[-1].lineno or 0) if own else ("", 0)
+
+
+def _relative_hint(error: BaseException, folder: Path | None) -> str:
+    """A hint for the most common mistake: `import shared` for a file beside this one."""
+    if not isinstance(error, ModuleNotFoundError) or folder is None or not error.name:
+        return ""
+    neighbour = folder / error.name.partition(".")[0]
+    if not (neighbour.is_dir() or neighbour.with_suffix(".py").is_file()):
+        return ""
+    return f" (for a file beside this one write: from . import {neighbour.name})"
+
+
+def _short(file: str) -> str:
+    return os.path.relpath(file) if Path(file).is_relative_to(Path.cwd()) else file
+
+
+# Agents
+
+
+def _distinct(agents: list[Agent]) -> list[Agent]:
+    """Each agent once, however many files import it. Raises if two share a task's name."""
+    unique = list({id(agent): agent for agent in agents}.values())
+    owners: dict[str, Handler] = {}
+    for agent in unique:
+        for handler in agent.handlers_and_listeners:
+            other = owners.setdefault(handler.name, handler)
+            if other is not handler:
+                raise _clash(other, handler)
+    return unique
+
+
+def _clash(first: Handler, second: Handler) -> InvalidInput:
+    file, line = _defined_at(second)
+    there = ":".join(map(str, _defined_at(first)))
+    cause = f"{second.name!r} is already defined by agent {first.agent.name!r} at {there}"
+    return InvalidInput(
+        f"{_short(file)}:{line}: {cause}; give one of them another name.",
+        code="invalid-agent",
+        file=file,
+        line=line,
+        cause=cause,
+        task=second.name,
+    )
+
+
+def _defined_at(handler: Handler) -> tuple[str, int]:
+    code = handler.fn.__code__
+    return code.co_filename, code.co_firstlineno
+
+
+# Files
+
+
+def _module_place(module: str) -> Path | None:
+    """The file or folder of a module's top-level package, found without importing it."""
+    top = module.partition(".")[0]
+    spec = PathFinder.find_spec(top, [str(Path.cwd()), *sys.path])
+    if spec is None:
+        return None
+    if spec.submodule_search_locations:
+        return Path(next(iter(spec.submodule_search_locations)))
+    return Path(spec.origin) if spec.origin else None
+
+
+def _sources(target: _Target) -> Iterator[Path]:
+    """The source files of a target: for a file also its neighbours, which it may import."""
+    place = target.path if target.path is not None else _module_place(target.module)
+    if place is None:
+        return
+    if place.is_file():
+        yield from sorted(place.parent.glob("*.py")) if target.path else [place]
+        return
+    for folder, inner, names in islice(os.walk(place), FOLDERS_MAX):
+        inner[:] = sorted(name for name in inner if _is_source(folder, name))
+        yield from (Path(folder, name) for name in sorted(names) if name.endswith(".py"))
+
+
+def _is_source(folder: str, name: str) -> bool:
+    if name in {"__pycache__", "node_modules"} or name.startswith("."):
+        return False
+    return not Path(folder, name, "pyvenv.cfg").exists()
+
+
+APP: Final = "_coordq_app_"
+"""The prefix of the names of private packages; a digest of the folder's path follows."""
+
+_PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
+_RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
+
+
+def import_root(folder: Path) -> Path | None:
+    """The folder from which the modules in `folder` are named; None outside of any application.
+
+    It is the nearest one that is no package and is the current folder, is on `sys.path`, has a
+    project file, or holds the outermost package (as `src` does).
+    """
+    here = Path.cwd()
+    known = {here, *(Path(entry).resolve() for entry in sys.path)}
+    above_package = False
+    for place in (folder, *folder.parents):
+        if (place / "__init__.py").is_file() and place.name.isidentifier():
+            if place == here != folder:
+                return place
+            above_package = True
+            continue
+        if place in known or any((place / name).is_file() for name in _PROJECT_FILES):
+            return place
+        if not place.name.isidentifier():
+            return place if above_package else None
+        # Below the current folder, one with modules is a package even without `__init__.py`.
+        if above_package and not (place.is_relative_to(here) and any(place.glob("*.py"))):
+            return place
+    return None
+
+
+def add_to_path(root: Path, files: Sequence[Path]) -> None:
+    """Put a folder first on `sys.path`, as `python -m` does; last if it would hide a library.
+
+    That is so if it has a module with the name of a standard or already imported one, or if one of
+    the worker's `files` in it has the name of anything that is installed.
+    """
+    if str(root) in sys.path:
+        return
+    names = {file.stem for file in root.glob("[!_]*.py")}
+    names.update(file.parent.name for file in root.glob("*/__init__.py"))
+    taken = (names & {*sys.stdlib_module_names, *sys.modules}) | {
+        file.stem for file in files if file.parent == root
+    }
+    hides = any(_folder_of(name) not in (None, root) for name in taken)
+    sys.path.insert(len(sys.path) if hides else 0, str(root))
+
+
+def module_name(file: Path, root: Path | None) -> str:
+    """The name that imports a file: its own below `root`, else one in a private package."""
+    last = () if file.stem == "__init__" else (file.stem,)
+    if root is not None:
+        parts = (*file.parent.relative_to(root).parts, *last)
+        needs_package = file.parent == root and _has_relative_imports(root)
+        if parts and not needs_package and _folder_of(parts[0]) == root:
+            return ".".join(parts)
+    package = APP + short_hash(os.fsencode(file.parent))
+    if (entry := str(file.parent / package)) not in sys.path:
+        sys.path.append(entry)
+    return ".".join((package, *last))
+
+
+def _folder_of(name: str) -> Path | None:
+    """The folder in which `import name` finds its module; None if it finds none."""
+    try:
+        spec = None if "." in name else find_spec(name)
+    except ValueError:  # imported, but not from a file
+        return Path()
+    if spec is None:
+        return None
+    place = next(iter(spec.submodule_search_locations or ()), spec.has_location and spec.origin)
+    return Path(place).parent.resolve() if place else Path()
+
+
+def _has_relative_imports(folder: Path) -> bool:
+    for file in folder.glob("*.py"):
+        with contextlib.suppress(OSError):
+            if _RELATIVE_IMPORT.search(file.read_bytes()):
+                return True
+    return False
+
+
+class _PrivatePackageFinder:
+    """Finds a private package by its entry on `sys.path`: `<folder>/<name of the package>`.
+
+    No such path exists, so other imports ignore it. `multiprocessing` gives `sys.path` to the
+    processes that it spawns, and imports the main module there, and with it this finder.
+    """
+
+    @staticmethod
+    def find_spec(name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
+        if not name.startswith(APP):
+            return None
+        for entry in map(Path, sys.path):
+            if entry.name == name:
+                init = entry.with_name("__init__.py")
+                if init.is_file():
+                    return spec_from_file_location(name, init)
+                spec = ModuleSpec(name, None, is_package=True)
+                spec.submodule_search_locations = [str(entry.parent)]
+                return spec
+        return None
+
+
+sys.meta_path.append(_PrivatePackageFinder)

@@ -1,0 +1,128 @@
+"""Calls handlers inside their middleware and dependencies: middleware is the outermost layer."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.injection import DependencyContainer
+from coordq.work.tasks.control_exceptions import ControlException
+from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.thread_pool import ThreadPool
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.middleware import Hooks
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class MiddlewareChain:
+    """Calls the handlers of one executor with everything around them.
+
+    grace_s: how long hooks and the closing of dependencies may take.
+    """
+
+    def __init__(self, threads: ThreadPool, *, grace_s: float) -> None:
+        self._threads = threads
+        self._resources = DependencyContainer(threads.call)
+        self._grace_s = grace_s
+
+    async def close(self) -> None:
+        """Close the dependencies that live as long as the worker."""
+        await self._resources.close(self._grace_s)
+
+    async def notify(self, hooks: Hooks, name: str, *args: Any, **more: Any) -> None:
+        """Call a hook whose failure, or slowness, has no consequences."""
+        try:
+            async with asyncio.timeout(self._grace_s):
+                await hooks.notify(name, *args, **more)
+        except TimeoutError:
+            took = format_duration(self._grace_s * 1000)
+            _log.error("%s took longer than %s: cancelled", name, took)
+
+    async def call(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
+        """Call the handler inside its middleware. Raises what that raises."""
+        hooks = run.handler.hooks
+        if not hooks.has_run_hooks:
+            return await self._with_dependencies(run, ctx, arguments)
+        try:
+            await hooks.call("before_run", ctx, arguments)
+        except ControlException as signal:
+            run.mark_ended()
+            await self.notify(hooks, "after_skip", ctx, signal)
+            raise
+
+        async def inside() -> Any:
+            run.ended = False  # a wrap_run may call the handler again
+            return await self._with_dependencies(run, ctx, arguments)
+
+        try:
+            result = await hooks.wrap(ctx, inside)()
+        except BaseException as error:
+            run.mark_ended()
+            await self.notify(hooks, "after_run", ctx, error=error)
+            raise
+        run.mark_ended()
+        await self.notify(hooks, "after_run", ctx, result=result)
+        return result
+
+    async def _with_dependencies(
+        self, run: Execution, ctx: Context, arguments: dict[str, Any]
+    ) -> Any:
+        plan = run.handler.signature.dependency_plan
+        if not plan.steps:
+            return await self._call_handler(run, ctx, arguments)
+        stack = AsyncExitStack()
+        try:
+            run.phase = "dependency"
+            given = await self._resources.open_all(plan, ctx, stack)
+            run.phase = "exception"
+            value = await self._call_handler(run, ctx, {**arguments, **given})
+        except BaseException as error:
+            await self._close_dependencies(run, stack, error)
+            raise
+        run.phase = "dependency"
+        await self._close_dependencies(run, stack, None)
+        return value
+
+    async def _close_dependencies(
+        self, run: Execution, stack: AsyncExitStack, error: BaseException | None
+    ) -> None:
+        """Close the task's dependencies. After a success, a failure to close is a failure.
+
+        Closing a dependency may commit its work: a task must not succeed without that.
+        """
+        run.mark_ended()
+        trace = error.__traceback__ if error is not None else None
+        try:
+            async with asyncio.timeout(self._grace_s):
+                await stack.__aexit__(type(error) if error else None, error, trace)
+        except Exception as second:
+            if error is None:
+                raise
+            if second is not error:
+                _log.warning("task %s: closing a dependency failed: %r", run.claim.id, second)
+
+    async def _call_handler(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
+        try:
+            value = await self._call(run.handler, ctx, arguments)
+        except Exception as error:
+            if ctx.stop_reason is None:
+                raise
+            raise ctx.stop_reason from error  # the handler caught it
+        if ctx.stop_reason is not None:
+            raise ctx.stop_reason from RuntimeError("the handler caught it, and returned")
+        return value
+
+    async def _call(self, handler: Handler, ctx: Context, arguments: dict[str, Any]) -> Any:
+        before = (ctx,) if handler.signature.shape.wants_context else ()
+        if handler.is_async:
+            return await handler.fn(*before, **arguments)
+        value = await self._threads.call(handler.fn, *before, **arguments)
+        return await value if inspect.isawaitable(value) else value

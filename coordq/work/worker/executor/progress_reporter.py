@@ -1,0 +1,104 @@
+"""Sends progress and log lines of running tasks to Redis, without making handlers wait.
+
+Handlers call `progress` and `log` on the event loop or in threads. Output is sent at most five
+times a second, and always before the task's outcome: Redis takes it only from the claim's holder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from functools import partial
+from threading import Lock
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.work.tasks.calls.task_data import LINES_MAX, append_output
+from coordq.work.tasks.progress import Progress
+
+FLUSH_S: Final = 0.2
+KEPT_MAX: Final = 1000
+"""Unsent lines of one task; the oldest are dropped. Redis keeps no more either."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class _PendingOutput:
+    __slots__ = ("lines", "progress")
+
+    def __init__(self) -> None:
+        self.lines: deque[str] = deque(maxlen=KEPT_MAX)
+        self.progress: dict[str, Any] | None = None
+
+
+class ProgressReporter:
+    """The output of one child's handlers that Redis does not have yet."""
+
+    def __init__(self, engine: AsyncEngine, loop: asyncio.AbstractEventLoop) -> None:
+        self._engine = engine
+        self._loop = loop
+        self._pending: dict[str, _PendingOutput] = {}
+        self._lock = Lock()
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks = BackgroundTasks()
+        self._sending: dict[str, asyncio.Task[None]] = {}
+
+    def progress(self, claim: Any, progress: Progress, /) -> None:
+        """Note the progress of a task; only the latest is sent. From any thread."""
+        with self._lock:
+            self._output_of(claim.key).progress = progress.to_json()
+
+    def log(self, claim: Any, line: str, /) -> None:
+        """Note a log line. From any thread."""
+        with self._lock:
+            self._output_of(claim.key).lines.append(line)
+
+    def _output_of(self, member: str) -> _PendingOutput:
+        output = self._pending.get(member)
+        if output is None:
+            if not self._pending:
+                self._loop.call_soon_threadsafe(self._start_timer)
+            output = self._pending[member] = _PendingOutput()
+        return output
+
+    def _start_timer(self) -> None:
+        if self._timer is None:
+            self._timer = self._loop.call_later(FLUSH_S, self._flush_all)
+
+    def _flush_all(self) -> None:
+        self._timer = None
+        for member in list(self._pending):
+            if member not in self._sending:
+                task = self._sending[member] = self._tasks.start(self._send(member))
+                task.add_done_callback(partial(self._sent, member))
+
+    def _sent(self, member: str, _: asyncio.Task[None]) -> None:
+        self._sending.pop(member, None)
+
+    def pending(self, member: str) -> bool:
+        """Whether Redis lacks some output of a task."""
+        return member in self._pending or member in self._sending
+
+    async def flush(self, member: str) -> None:
+        """Send the remaining output of a task; returns when Redis has taken or refused it."""
+        if (sending := self._sending.get(member)) is not None:
+            await asyncio.wait([sending])
+        await self._send(member)
+
+    async def _send(self, member: str) -> None:
+        with self._lock:
+            output = self._pending.pop(member, None)
+        if output is None:
+            return
+        lines = list(output.lines)
+        progress = output.progress
+        try:
+            for first in range(0, max(1, len(lines)), LINES_MAX):
+                chunk = lines[first : first + LINES_MAX]
+                await self._engine.run(append_output(member, progress=progress, lines=chunk))
+                progress = None
+        except CoordqError as error:
+            _log.warning("output of task %s is lost: %s", member.partition("|")[0], error)

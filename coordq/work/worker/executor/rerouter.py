@@ -1,0 +1,181 @@
+"""Passes a task whose arguments do not fit this worker's code to workers with other code.
+
+Every worker registers a code version: a hash of what it serves and how it reads arguments. A task
+is offered to each live version in turn, at no cost in attempts, and its stored error lists those
+that could not read it. A version whose workers have stopped or crashed may be restarting, so
+the task waits ten minutes for it. It becomes a dead letter when no other version is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.base.content_hash import short_hash
+from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
+from coordq.work.explain.sentences import can_claim
+from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.queues.calls import WorkerView, get_namespace_stats
+from coordq.work.tasks.stored_error import error_body
+from coordq.work.worker.executor import outcomes
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.listener import Listener
+    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.model import Task
+
+DELAYS_S: Final = (2, 4, 8, 15)
+"""For how long a task is left to another version in each round; the last one is repeated."""
+CACHE_S_PER_WORKER: Final = 0.005
+"""A long list of workers is kept longer, so that a flood of invalid tasks costs Redis little."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class Rerouter:
+    """Decides what happens to tasks that this child cannot read. version: its code version."""
+
+    def __init__(self, engine: AsyncEngine, version: str) -> None:
+        self._engine = engine
+        self._version = version
+        self._lock = asyncio.Lock()
+        self._workers: Sequence[WorkerView] = ()
+        self._recent: Sequence[WorkerView] = ()
+        self._valid_until = -math.inf
+
+    async def register(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Tell other workers that this version exists, so that they wait for its restart."""
+        try:
+            await self._engine.run(register_code_version(self._version, queues, agents))
+        except CoordqError as failure:
+            _log.warning("cannot register the version of the code: %s", failure)
+
+    async def renew(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Repeat `register`, for ever."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            await self.register(queues, agents)
+
+    async def outcome(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
+        """A reroute, or a dead letter if no live or recent version is still untried."""
+        try:
+            task = (await self._engine.run(get_task(claim.id))).task
+            workers, recent = await self._live_and_recent()
+        except UnrecognizedData:  # no version can read it
+            return outcomes.invalid_arguments(claim, error)
+        except CoordqError as failure:
+            _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
+            return outcomes.snoozed(claim, DELAYS_S[0])
+        earlier = task.error or {}
+        rounds = earlier.get("reroutes", 0)
+        tried = sorted({*earlier.get("unreadable_by", ()), self._version})
+        untried = _untried(task, workers, tried) or _untried(task, recent, tried)
+        body: dict[str, Any] = outcomes.read_error(error_body(error, error.code))
+        if not untried and not (rounds < len(DELAYS_S) and _any_loading(task, workers)):
+            body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
+            return TaskOutcome("failed", claim.id, claim.fence, _dump(body))
+        _log.info("task %s is left to workers with another version of the code", claim.id)
+        body |= {
+            "rerouted_to": untried[rounds % len(untried)] if untried else "",
+            "unreadable_by": tried,
+            "reroutes": rounds + 1,
+            "fence": claim.fence,
+        }
+        delay_s = DELAYS_S[min(rounds, len(DELAYS_S) - 1)]
+        return TaskOutcome("reroute", claim.id, claim.fence, _dump(body), delay_s * 1000)
+
+    async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
+        """The workers that take new tasks, and the recent versions.
+
+        Calls at the same time share one request.
+        """
+        asked = clock.monotonic()
+        async with self._lock:
+            if self._valid_until < asked:
+                began = clock.monotonic()
+                workers = (
+                    await self._engine.run(get_namespace_stats(0, skip_unreadable=True))
+                ).workers
+                self._workers = [one for one in workers if one.info.get("state") != "draining"]
+                self._recent = await self._engine.run(list_code_versions())
+                self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
+        return self._workers, self._recent
+
+
+def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
+    found = (one.info.get("code_version") for one in workers if can_claim(one, task))
+    versions = {version for version in found if isinstance(version, str) and version}
+    return [one for one in sorted(versions) if one not in tried]
+
+
+def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
+    """Whether a worker that may serve the task's queue has not loaded its code yet."""
+    loading = (one.info.get("queues") for one in workers if one.info.get("code_version") == "")
+    return any(not queues or task.queue in queues for queues in loading)
+
+
+def _dump(body: dict[str, Any]) -> bytes:
+    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+# Code versions
+
+
+def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
+    """A hash that is the same for children that claim the same tasks and read them alike.
+
+    It covers the schemas of all arguments, and the source files of their classes and validators.
+    """
+    seen: dict[int, str] = {}
+    parts = [
+        f"{name} {agent.role} {sorted(agent.capabilities)} {_hash_of(one.signature.schema, seen)}"
+        for agent in agents
+        for name, one in agent.handlers.items()
+    ]
+    return short_hash(repr((sorted(queues), sorted(parts))).encode())
+
+
+def listener_route(one: Listener) -> str:
+    """A hash that is the same for listeners that take the same messages and read them alike."""
+    schema = _hash_of(one.signature.schema, {})
+    return short_hash(repr((one.name, one.kind, sorted(one.patterns), schema)).encode())
+
+
+def _hash_of(part: Any, seen: dict[int, str]) -> str:
+    """Describes a part of a schema without what differs between processes, such as addresses."""
+    if isinstance(part, dict):
+        if id(part) not in seen:  # schemas share their parts
+            seen[id(part)] = ""
+            is_schema = isinstance(part.get("type"), str)
+            skipped = ("ref", "schema_ref", "metadata", "default") if is_schema else ()
+            items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
+            if part.get("type") == "tuple":  # the only list whose order has a meaning
+                items.append(repr([_hash_of(one, seen) for one in part.get("items_schema", ())]))
+            seen[id(part)] = short_hash(repr(sorted(items)).encode())
+        return seen[id(part)]
+    if isinstance(part, list | tuple | set | frozenset):
+        return " ".join(sorted(_hash_of(inner, seen) for inner in part))
+    if callable(part):
+        module = sys.modules.get(getattr(part, "__module__", ""))
+        return getattr(part, "__qualname__", "") + _hash_of_file(getattr(module, "__file__", ""))
+    return repr(part).partition(" at 0x")[0]
+
+
+@cache
+def _hash_of_file(path: str | None) -> str:
+    try:
+        return short_hash(Path(path).read_bytes()) if path else ""
+    except OSError:
+        return ""

@@ -1,0 +1,153 @@
+"""The slots of a child process, and the claims in them.
+
+A slot belongs to a claim from the moment it is received until Redis has acknowledged its outcome.
+The loops of a task consumer never count a slot twice: the claim loop reserves free slots for its
+call, the commit loops ask for as many claims as they are about to free.
+
+A claim whose handler waits for room or for an answer stays in the claim table, which has spare rows
+for that, and counts for no slot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
+
+
+class ActiveClaim:
+    """A claim in a slot."""
+
+    __slots__ = ("claim", "ended", "reason", "slot", "started_at", "task", "took_s", "waiting")
+
+    def __init__(self, slot: int, claim: Claim, *, waiting: bool) -> None:
+        self.slot = slot
+        self.claim = claim
+        self.waiting = waiting
+        """The handler has not started."""
+        self.task: asyncio.Task[Any] | None = None
+        self.started_at = 0.0
+        """When the handler started, in monotonic seconds; 0 while none is running."""
+        self.took_s = 0.0
+        """How long the handler ran, once it has ended."""
+        self.ended = False
+        """The outcome is known, and about to be committed."""
+        self.reason = ""
+        """Why the handler was told to stop, if it was."""
+
+
+class Slots:
+    """The slots of one child."""
+
+    def __init__(
+        self, claim_table: SharedClaimTable, size: int, *, times: TimeAccounting | None = None
+    ) -> None:
+        self._claim_table = claim_table
+        self._times = times or TimeAccounting()
+        self._free = list(range(claim_table.slots - 1, -1, -1))
+        self._reserved = 0
+        self._waits: dict[str, list[str]] = {}
+        """By member: for each wait of its handler the queue in which it needs room, or ""."""
+        self.size = size
+        self.active: dict[str, ActiveClaim] = {}
+        """By member ("id|fence")."""
+        self._room = asyncio.Event()
+        self._empty = asyncio.Event()
+        self.update_waiters()
+
+    @property
+    def free(self) -> int:
+        """How many slots can be reserved; negative when handlers have gone on after a wait."""
+        unused = self.size + len(self._waits) - len(self.active)
+        return min(unused, len(self._free)) - self._reserved
+
+    def count_wait(self, claim: Claim, change: int, queue: str) -> None:
+        """Note that a wait of a handler begins (1) or ends (-1); see `blocking_waits.waiting`."""
+        if claim.key not in self.active:
+            return
+        waits = self._waits.setdefault(claim.key, [])
+        if change > 0:
+            waits.append(queue)
+        else:
+            waits.remove(queue)
+        if not waits:
+            del self._waits[claim.key]
+        self.update_waiters()
+
+    def saturated_names(self) -> Collection[str]:
+        """Task names not to claim now: each has as many waiting handlers as there are slots.
+
+        Tasks of a queue in which somebody needs room do not count, since claiming makes that room.
+        """
+        if len(self._waits) < self.size:
+            return ()
+        full = {queue for waits in self._waits.values() for queue in waits}
+        claims = (self.active[member].claim for member in self._waits)
+        names = Counter(claim.name for claim in claims if claim.queue not in full)
+        return {name for name, amount in names.items() if amount >= self.size}
+
+    @property
+    def busy(self) -> bool:
+        """Whether a claim is held, or may be granted at this moment."""
+        return bool(self.active) or self._reserved > 0
+
+    def reserve(self, most: int) -> int:
+        """Reserve up to `most` free slots for a claim call; returns how many."""
+        amount = max(0, min(most, self.free))
+        self._reserved += amount
+        self.update_waiters()
+        return amount
+
+    def release(self, amount: int) -> None:
+        """Release reserved slots after the call."""
+        self._reserved -= amount
+        self.update_waiters()
+
+    def add(self, claim: Claim, *, phase: ClaimPhase) -> ActiveClaim:
+        """Put a claim into a free slot and the claim table. After the last, `update_waiters`."""
+        slot = self._free.pop()
+        self._claim_table.write(slot, claim.key.encode(), phase=phase)
+        active = self.active[claim.key] = ActiveClaim(
+            slot, claim, waiting=phase is ClaimPhase.WAITING
+        )
+        return active
+
+    def set_phase(self, active: ActiveClaim, phase: ClaimPhase, *, deadline_ns: int = 0) -> None:
+        """Write the phase of a claim into the claim table."""
+        member = active.claim.key.encode()
+        self._claim_table.write(active.slot, member, phase=phase, deadline_ns=deadline_ns)
+
+    def remove(self, active: ActiveClaim) -> None:
+        """Free a slot whose outcome was acknowledged. After the last, `update_waiters`."""
+        self._claim_table.clear(active.slot)
+        del self.active[active.claim.key]
+        self._waits.pop(active.claim.key, None)
+        self._free.append(active.slot)
+
+    def update_waiters(self) -> None:
+        """Wake those who wait for a free slot, or until all are free."""
+        self._times.set_held(min(self.size, len(self.active)))
+        _set(self._room, self.free > 0)
+        _set(self._empty, not self.busy)
+
+    async def wait_for_room(self) -> None:
+        """Wait until a slot is free."""
+        while self.free <= 0:
+            await self._room.wait()
+
+    async def wait_until_empty(self) -> None:
+        """Wait until no claim is held."""
+        while self.busy:
+            await self._empty.wait()
+
+
+def _set(event: asyncio.Event, state: bool, /) -> None:  # noqa: FBT001 - the whole of the message
+    if state:
+        event.set()
+    else:
+        event.clear()

@@ -1,0 +1,441 @@
+"""Claims the tasks of one shard for a child process, and commits their outcomes.
+
+A consumer has three loops, each with a connection and a claimant name of its own:
+
+- the *claim loop*, `<worker>/<child>.<generation>:a`, blocks on wake-up keys while slots are free,
+  and claims;
+- two *commit loops*, `...:b` and `...:c`, commit outcomes and claim as many tasks as they commit,
+  in the same round trip.
+
+While a commit is on its way outcomes collect; the next one takes all of them. So commits are
+immediate when little happens and batched under load, without a timer. There are two loops so that
+the child runs the next tasks while Redis works on a batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
+from coordq.work.process.redis_outages import RefusalBackoff
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, read_route, routes_key
+from coordq.work.tasks.calls.finish import OUTCOMES_MAX, FinishResult, TaskOutcome, finish
+from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
+from coordq.work.tasks.stored_error import error_body
+from coordq.work.worker.executor.claim_filter import ClaimFilter
+from coordq.work.worker.executor.slots import ActiveClaim, Slots
+from coordq.work.worker.executor.task_runner import TaskRunner
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.settings import CLAIMANTS
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+
+BLOCK_S: Final = 6.0
+"""A wake-up may be lost, so every few seconds one child of a worker claims without one."""
+BLOCK_MAX_S: Final = 24.0
+"""The longest time for a child to block: a dead connection is not noticed before."""
+LAST_CLAIM_S: Final = 2.0
+PERMITS_S: Final = 2.0
+"""How long to wait for permits: without shard 0, tasks that have no limit must still run."""
+TURN_S: Final = 0.05
+"""For how long a shard may refill its slots while other shards wait for one."""
+SPLIT_MIN: Final = 8
+"""A smaller batch is not worth splitting between two loops."""
+CHECK_S: Final = 0.2
+"""How soon to check again whether claiming is allowed."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True)
+class TaskConsumerContext:
+    """What the consumers of a child share."""
+
+    engine: AsyncEngine
+    claim_table: SharedClaimTable
+    slots: Slots
+    runner: TaskRunner
+    limits: RecyclingLimits
+    claimant: str
+    """`<worker>/<child>.<generation>`"""
+    lease_ms: int
+    chunk: int
+    """How many tasks the claim loop claims at most: part of a child, so that a burst is shared."""
+    children: int
+    """How many children the worker has."""
+    on_start: Callable[[], None]
+    """Called after tasks were started."""
+    on_failure: Callable[[BaseException], None] | None = None
+    """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
+    waiting_shards: set[int] = field(default_factory=set)
+    """The shards whose claim loops wait for a free slot."""
+    next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the one of them that has waited longest."""
+
+    def unconfirmed_s(self, shard: int) -> float:
+        """For how many seconds the parent has had no answer from a shard."""
+        return clock.monotonic() - self.claim_table.confirmed_ns(shard) / 1e9
+
+
+class TaskConsumer:
+    """The consumer of one shard. `start` it, `drain` it, `close` it."""
+
+    def __init__(
+        self, shard: int, *, context: TaskConsumerContext, claim_filter: ClaimFilter
+    ) -> None:
+        self.shard = shard
+        self._context = context
+        self._slots = context.slots
+        self._claim_filter = claim_filter
+        self._root = keys.root(context.engine.namespace, shard)
+        self._open = True
+        self._calling = False
+        self._refusals = RefusalBackoff(_log)
+        self._nonce = 0
+        self._outcomes: list[tuple[ActiveClaim, TaskOutcome]] = []
+        self._idle: list[asyncio.Future[None]] = []
+        """The commit loops that wait, each for its future."""
+        self._woken = False
+        """A commit loop was woken, and has not taken the outcomes yet."""
+        self._claim_requested = False
+        self._probes: list[asyncio.Future[int]] = []
+        self._due_timer: asyncio.Handle | None = None
+        """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
+        self._due_at = 0.0
+        self._turn_ends = 0.0
+        self._connections: list[DedicatedConnection] = []
+        self._tasks = BackgroundTasks(context.on_failure)
+        self._claim_task: asyncio.Task[None] | None = None
+
+    # -- start and end -------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Start to claim."""
+        self._connections = [await self._context.engine.dedicated(self.shard) for _ in CLAIMANTS]
+        first, *others = self._connections
+        self._claim_task = self._tasks.start(self._claim_loop(first))
+        for suffix, connection in zip(CLAIMANTS[1:], others, strict=True):
+            self._tasks.start(self._commit_loop(connection, suffix))
+
+    def drain(self) -> None:
+        """Claim nothing more. A claim on its way is awaited, so that its tasks are not lost."""
+        self._open = False
+        if self._due_timer is not None:
+            self._due_timer.cancel()
+        if self._claim_task is not None and not self._calling:
+            self._claim_task.cancel()
+
+    async def wait_until_drained(self) -> bool:
+        """Wait, after `drain`, until no claim is on its way any more.
+
+        False if Redis did not answer the last one in time: it may have been granted all the same.
+        """
+        assert self._claim_task is not None
+        _, late = await asyncio.wait([self._claim_task], timeout=LAST_CLAIM_S)
+        for task in late:
+            task.cancel()
+        return not late
+
+    async def close(self) -> None:
+        """Stop at once and close the connections. Claims that are held stay in the claim table."""
+        self.drain()
+        await self._tasks.close()
+        for connection in self._connections:
+            await connection.close()
+
+    # -- claiming ------------------------------------------------------------------------------
+
+    def _claim_request(self, suffix: str, want: int) -> ClaimRequest:
+        self._nonce += 1
+        name, claim_filter = f"{self._context.claimant}:{suffix}", self._claim_filter
+        return ClaimRequest(
+            name,
+            str(self._nonce),
+            want,
+            claim_filter.queue_order,
+            claim_filter.routes_without(self._slots.saturated_names()),
+            self._context.lease_ms,
+        )
+
+    def _may_claim(self) -> bool:
+        """Whether a heartbeat was answered within half a lease; if not, we may be cut off."""
+        return (
+            self._open and self._context.unconfirmed_s(self.shard) <= self._context.lease_ms / 2000
+        )
+
+    async def _claim_loop(self, connection: DedicatedConnection) -> None:
+        while self._open:
+            self._context.waiting_shards.add(self.shard)
+            async with self._context.next_in_line:
+                await self._slots.wait_for_room()
+            self._context.waiting_shards.discard(self.shard)
+            wanted = self._context.limits.remaining(
+                self._context.chunk, started=self._context.runner.started
+            )
+            if wanted <= 0 or not self._may_claim():
+                await asyncio.sleep(CHECK_S)
+                continue
+            try:
+                if not await self._claim(connection, wanted):
+                    await self._block(connection)
+                self._refusals.logged = False
+            except CoordqError as error:
+                await self._refusals.pause("claiming", error)
+
+    async def _claim(self, connection: DedicatedConnection, wanted: int) -> bool:
+        """Claim up to `wanted` tasks; true if it is worth while to claim again at once."""
+        reserved = self._slots.reserve(wanted)
+        if not reserved:
+            return True
+        self._calling = True
+        try:
+            claimed = await connection.run(claim(self.shard, self._claim_request("a", reserved)))
+        finally:
+            self._calling = False
+            self._slots.release(reserved)
+        self._start_claimed(claimed)
+        if claimed.permit_requests:
+            self._calling = True
+            try:
+                await self._claim_with_permits(connection, "a", claimed)
+            finally:
+                self._calling = False
+        if claimed.routes_version != self._claim_filter.routes_version:
+            await self._update_routes(connection, claimed.routes_version)
+            return True
+        return claimed.more
+
+    async def _claim_with_permits(
+        self, connection: DedicatedConnection, suffix: str, first: ClaimResult
+    ) -> None:
+        """Ask shard 0 whether limited tasks may start, and start those that may.
+
+        A request that gets no further is made again after a few seconds, by any worker.
+        """
+        requests = first.permit_requests
+        reserved = self._slots.reserve(len(requests))
+        try:
+            verdicts = await self._get_permits(requests[:reserved])
+            request = self._claim_request(suffix, reserved)
+            claimed = await connection.run(claim_permitted(self.shard, request, verdicts))
+        except CoordqError as error:
+            await self._refusals.pause("claiming", error)
+            return
+        finally:
+            self._slots.release(reserved)
+        self._start_claimed(claimed)
+        if first.more and self._open and self._slots.free:
+            self._request_claim()
+
+    async def _get_permits(self, requests: Sequence[bytes]) -> list[bytes]:
+        try:
+            async with asyncio.timeout(PERMITS_S):
+                return await self._context.engine.run(grant_permits(requests))
+        except (CoordqError, TimeoutError) as error:
+            _log.warning("limited tasks wait for shard 0: %s", str(error) or "it does not answer")
+            return refuse_all(requests)
+
+    async def _update_routes(self, connection: DedicatedConnection, version: int) -> None:
+        members = await connection.execute("SMEMBERS", routes_key(self._root))
+        self._claim_filter.update_routes(map(read_route, members), version=version)
+
+    async def _block(self, connection: DedicatedConnection) -> None:
+        """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
+        if self._open:
+            saturated = self._slots.saturated_names()
+            wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
+            most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
+            timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
+            await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+
+    # -- delayed tasks and probes --------------------------------------------------------------
+
+    def _schedule_claim(self, next_due_ms: int | None) -> None:
+        """Claim when the next delayed task is due: no wake-up is sent for it."""
+        if next_due_ms is None or not self._open:
+            return
+        loop = asyncio.get_running_loop()
+        moment = loop.time() + next_due_ms / 1000 + 0.001
+        if self._due_timer is not None:
+            if self._due_at <= moment:
+                return
+            self._due_timer.cancel()
+        self._due_at = moment
+        self._due_timer = loop.call_at(moment, self._on_due)
+
+    def _on_due(self) -> None:
+        self._due_timer = None
+        self._request_claim()
+
+    def _request_claim(self) -> None:
+        self._claim_requested = True
+        self._wake_committer()
+
+    async def probe(self) -> int:
+        """Claim now; returns how many tasks that brought, or -1 if it was not possible."""
+        answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._probes.append(answer)
+        self._wake_committer()
+        return await answer
+
+    # -- committing ----------------------------------------------------------------------------
+
+    def commit(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+        """Add an outcome to the next commit."""
+        self._outcomes.append((active, outcome))
+        if not self._woken:
+            self._wake_committer()
+
+    def _wake_committer(self) -> None:
+        """Wake one commit loop; it wakes the other one if it leaves something to do."""
+        while self._idle:
+            idle = self._idle.pop()
+            if not idle.done():  # it is cancelled when the consumer is closed
+                self._woken = True
+                idle.set_result(None)
+                return
+
+    async def _commit_loop(self, connection: DedicatedConnection, suffix: str) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            while self._outcomes or self._claim_requested or self._probes:
+                await self._exchange(connection, suffix)
+            idle = loop.create_future()
+            self._idle.append(idle)
+            await idle
+
+    def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
+        """The outcomes for the next call: all, or half as many as claims are held."""
+        most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
+        batch = self._outcomes[:most]
+        del self._outcomes[:most]
+        self._woken = False
+        if self._outcomes:
+            self._wake_committer()
+        return batch
+
+    async def _exchange(self, connection: DedicatedConnection, suffix: str) -> None:
+        """Make one call: it commits outcomes, and claims as many tasks."""
+        batch = self._next_batch()
+        probes, self._probes = self._probes, []
+        extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
+        is_sharded = self._context.engine.shards > 1
+        refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
+        want = self._claims_wanted(refill + extra + min(0, self._slots.free))
+        self._claim_requested = False
+        finished = None
+        try:
+            if batch or want:
+                request = self._claim_request(suffix, want) if want else None
+                finished = await self._commit(connection, batch, request)
+        finally:
+            self._slots.release(extra)
+        self._free_slots(batch, finished)
+        claims = self._start_claimed(finished.claimed) if finished is not None and want else -1
+        if finished is not None and want:
+            if finished.claimed.permit_requests:
+                await self._claim_with_permits(connection, suffix, finished.claimed)
+                claims += len(finished.claimed.permit_requests)
+            version = finished.claimed.routes_version
+            if version != self._claim_filter.routes_version:
+                await self._update_routes(connection, version)
+        self._slots.update_waiters()
+        for answer in probes:
+            if not answer.done():
+                answer.set_result(claims)
+        if is_sharded and not want:
+            await self._wake_claim_loop(connection)
+
+    def _end_turn(self) -> bool:
+        """Whether the next free slots go to other shards, which a busy one would starve."""
+        now = clock.monotonic()
+        if now < self._turn_ends or self._context.waiting_shards <= {self.shard}:
+            return False
+        self._turn_ends = now + TURN_S
+        return True
+
+    async def _wake_claim_loop(self, connection: DedicatedConnection) -> None:
+        """Make up for a claim that was left out: no commit on this shard may follow to do so."""
+        if self._open and self.shard not in self._context.waiting_shards:
+            with suppress(CoordqError):  # it also wakes by itself, later
+                for key in self._claim_filter.wakeup_keys(self._root)[:1]:
+                    await connection.execute("ZADD", key, 0, 1)
+
+    def _claims_wanted(self, amount: int) -> int:
+        if amount <= 0 or not self._may_claim():
+            return 0
+        return self._context.limits.remaining(amount, started=self._context.runner.started)
+
+    async def _commit(
+        self,
+        connection: DedicatedConnection,
+        batch: list[tuple[ActiveClaim, TaskOutcome]],
+        request: ClaimRequest | None,
+    ) -> FinishResult | None:
+        """Send outcomes until Redis has taken them; None if that did not work at once."""
+        outcomes = [outcome for _, outcome in batch]
+        try:
+            return await connection.run(finish(self.shard, outcomes, request))
+        except CoordqError as error:
+            await self._refusals.pause("finishing", error)
+        for outcome in outcomes:
+            await self._commit_alone(connection, outcome)
+        self._refusals.logged = False
+        return None
+
+    async def _commit_alone(self, connection: DedicatedConnection, outcome: TaskOutcome) -> None:
+        """Send one outcome. One that can never be sent is replaced by a failure that says so."""
+        while True:
+            try:
+                await connection.run(finish(self.shard, [outcome]))
+            except CoordqError as error:
+                if not is_error(error, "script-error", InvalidArguments, PayloadTooLarge):
+                    await self._refusals.pause("finishing", error)
+                    continue
+                if outcome.kind == "failed":
+                    _log.exception("the outcome of task %s cannot be reported", outcome.id)
+                    return
+                body = error_body(error, "unreportable")
+                outcome = TaskOutcome("failed", outcome.id, outcome.fence, body)
+            else:
+                return
+
+    def _free_slots(
+        self, batch: list[tuple[ActiveClaim, TaskOutcome]], finished: FinishResult | None
+    ) -> None:
+        for active, _ in batch:
+            self._slots.remove(active)
+        if finished is None or "stale" not in finished.verdicts:
+            return
+        for (active, _), verdict in zip(batch, finished.verdicts, strict=True):
+            if verdict == "stale":
+                _log.warning(
+                    "task %s (%s): its outcome was refused, because the claim was lost",
+                    active.claim.id,
+                    active.claim.name,
+                )
+
+    def _start_claimed(self, claimed: ClaimResult) -> int:
+        """Start the claimed tasks; returns how many there are."""
+        runner = self._context.runner
+        begin = runner.start if self._open else runner.release_immediately
+        for granted in claimed.claims:
+            begin(granted, self.commit)
+        self._schedule_claim(claimed.next_due_ms)
+        amount = len(claimed.claims)
+        if amount:
+            runner.times.add_waits(claimed.claims, claimed.claimed_ms)
+            self._slots.update_waiters()
+            self._context.on_start()
+            if claimed.more and self._open and self._slots.free > 0:
+                self._request_claim()
+        return amount

@@ -1,0 +1,311 @@
+"""Runs the handlers of claimed tasks, and decides how each claim ends.
+
+Every claim ends with an outcome that is sent to Redis, also one that was lost or cut off: it is
+released. If another worker has the task by now, Redis refuses the release and records that.
+
+Limits how many handlers start in one iteration of the event loop.
+
+A child may receive a hundred tasks at once. If all started at once, handlers that compute would
+block the loop for a hundred times their duration: the first outcome would not be committed before
+the last handler had run, and a crash would lose them all. So handlers start in slices, and between
+these the loop talks to Redis. A slice halves when it takes too long, and doubles when it is short:
+handlers that compute start one at a time, handlers that wait all at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Protocol
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.errors import InvalidArguments, UnrecognizedData
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.executor.execution import is_current_task
+from coordq.work.worker.executor.input_loader import needs_inputs
+from coordq.work.worker.executor.outcomes import failed, snoozed
+from coordq.work.worker.executor.slots import ActiveClaim, Slots
+from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
+
+SUSPECT_CRASHES: Final = 2
+"""After so many crashes a task runs alone among such tasks, so that the next crash is its own."""
+INPUTS_RETRY_S: Final = 5.0
+"""For how long a task is put off whose inputs cannot be loaded."""
+KILL_GRACE_S: Final = 2.0
+"""How long past its timeout a handler may block the loop before the parent kills the child."""
+
+_log = logging.getLogger("coordq.worker")
+
+Commit = Callable[[ActiveClaim, TaskOutcome], None]
+
+
+class TaskExecutorProtocol(Protocol):
+    """The part of an executor that a task runner uses."""
+
+    async def run(self, claim: Any, /) -> TaskOutcome | None:
+        """Run a claim's handler; None gives the task back as if it had not started."""
+
+    def cancel(self, member: str, reason: Any, /) -> Any:
+        """Tell the handler of a claim to stop: cancelled, deadline, shutdown or lost."""
+
+    async def refuse(self, claim: Any, error: InvalidArguments, /) -> TaskOutcome:
+        """End a claim whose arguments cannot be loaded, without a run."""
+
+
+class InputLoaderProtocol(Protocol):
+    """The part of an input loader that a task runner uses."""
+
+    async def load(self, claim: Claim, /) -> Claim:
+        """The claim with its inputs and saved state. Raises InvalidArguments."""
+
+
+class OutputFlusherProtocol(Protocol):
+    """The part of a progress reporter that a task runner uses."""
+
+    def pending(self, member: str) -> bool:
+        """Whether Redis lacks some output of a task."""
+
+    async def flush(self, member: str) -> None:
+        """Send the remaining output of a task."""
+
+
+class TaskRunner:
+    """The running handlers of one child."""
+
+    def __init__(
+        self,
+        slots: Slots,
+        claim_table: SharedClaimTable,
+        *,
+        executor: TaskExecutorProtocol,
+        reporter: OutputFlusherProtocol,
+        input_loader: InputLoaderProtocol,
+        timeouts_ms: Mapping[str, int],
+        delays_s: Mapping[str, float] | None = None,
+        times: TimeAccounting | None = None,
+        agent_counters: AgentCounterTable | None = None,
+        on_failure: Callable[[BaseException], None] | None = None,
+    ) -> None:
+        self._tasks = BackgroundTasks(on_failure)
+        self._main_task = asyncio.current_task()
+        self._slots = slots
+        self._claim_table = claim_table
+        self._executor = executor
+        self._reporter = reporter
+        self._input_loader = input_loader
+        self._timeouts_ms = timeouts_ms
+        self._delays_s = delays_s or {}
+        """How long a task may wait for its batch to fill, before its timeout begins."""
+        self.times = times or TimeAccounting()
+        self._agent_counters = agent_counters if agent_counters is not None else AgentCounterTable()
+        self.suspect_lock = asyncio.Lock()
+        """Held by the task or message that runs as a suspect."""
+        self._pacer = StartPacer()
+        self.started = 0
+        self._succeeded = 0
+        self._failed = 0
+
+    def start(self, claim: Claim, commit: Commit) -> None:
+        """Put a claim into a slot and run its handler; `commit` is called with the outcome."""
+        self.started += 1
+        if claim.unreadable:
+            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
+            self._fail_unreadable(active, claim.unreadable, commit)
+        elif needs_inputs(claim):
+            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
+            active.task = self._tasks.start(self._load_inputs(active, commit))
+        elif claim.crashes >= SUSPECT_CRASHES:
+            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
+            active.task = self._tasks.start(self._run_suspect(active, commit))
+        else:
+            timed = claim.spec.timeout_ms or claim.name in self._timeouts_ms
+            phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
+            active = self._slots.add(claim, phase=phase)
+            self._pacer.start(lambda: self._start_handler(active, commit))
+
+    def _fail_unreadable(self, active: ActiveClaim, why: str, commit: Commit) -> None:
+        """Make a dead letter of a task; its options and arguments stay as they are stored."""
+        _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
+        error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
+        active.ended = True
+        self._failed += 1
+        commit(active, failed(active.claim, error, "unrecognized-data"))
+
+    async def _load_inputs(self, active: ActiveClaim, commit: Commit) -> None:
+        """Load what the task needs, and start it then."""
+        claim = active.claim
+        try:
+            active.claim = await self._input_loader.load(claim)
+        except asyncio.CancelledError:
+            return self._finish(active, None, commit)
+        except InvalidArguments as error:
+            return self._finish(active, await self._executor.refuse(claim, error), commit)
+        except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
+                return self._fail_unreadable(active, str(error), commit)
+            _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
+            return self._finish(active, snoozed(claim, INPUTS_RETRY_S), commit)
+        if claim.crashes >= SUSPECT_CRASHES:
+            return await self._run_suspect(active, commit)
+        self._pacer.start(lambda: self._start_handler(active, commit))
+        return None
+
+    def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
+        """Start the handler."""
+        if active.waiting:
+            active.waiting = False
+            deadline_ns = self._deadline_ns(active.claim)
+            self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
+        active.task = self._tasks.start(self._run(active, commit))
+
+    def release_immediately(self, claim: Claim, commit: Commit) -> None:
+        """Give a claim back without running it, because it came while the child was draining."""
+        active = self._slots.add(claim, phase=ClaimPhase.WAITING)
+        self._finish(active, None, commit)
+
+    def cancel(self, active: ActiveClaim, reason: str) -> None:
+        """Tell a handler to stop. The first reason counts, unless the claim is lost."""
+        if active.ended or active.reason in {reason, "lost"}:
+            return
+        active.reason = reason
+        if active.task is None:
+            return  # `_run` checks the reason when it begins
+        if active.waiting:
+            active.task.cancel()
+        else:
+            self._executor.cancel(active.claim.key, reason)
+
+    def cancel_all(
+        self, reason: str, *, where: Callable[[ActiveClaim], bool] = lambda _: True
+    ) -> None:
+        """Tell all handlers to stop, or those for which `where` is true."""
+        for active in list(self._slots.active.values()):
+            if where(active):
+                self.cancel(active, reason)
+
+    def write_counters(self) -> None:
+        """Write the counters into the claim table."""
+        self._claim_table.put(CounterField.STARTED, self.started)
+        self._claim_table.put(CounterField.SUCCEEDED, self._succeeded)
+        self._claim_table.put(CounterField.FAILED, self._failed)
+        self._claim_table.put(CounterField.RUNNING, len(self._slots.active))
+
+    def write_times(self) -> None:
+        """Write times and agents' counters into the claim table. Call it before `write_counters`.
+
+        So when the parent reads how many runs have ended, it finds the times of all of them.
+        """
+        claims = self._slots.active.values()
+        self.times.write(self._claim_table, (one.started_at for one in claims if one.started_at))
+        self._agent_counters.write(self._claim_table, (one.claim.name for one in claims))
+
+    async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
+        try:
+            async with self.suspect_lock:
+                deadline_ns = self._deadline_ns(active.claim)
+                active.waiting = False
+                self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)
+                await self._run(active, commit)
+                # It has ended, though Redis does not know yet: do not blame it for the next crash.
+                # Unless it has cancelled all asyncio tasks: then that crash is its own.
+                if not (self._main_task and self._main_task.cancelling()):
+                    self._slots.set_phase(active, ClaimPhase.WAITING)
+        except asyncio.CancelledError:
+            if not active.ended:
+                self._finish(active, None, commit)
+
+    async def _run(self, active: ActiveClaim, commit: Commit) -> None:
+        claim = active.claim
+        outcome = None
+        if active.reason:  # told to stop before it started
+            self._finish(active, None, commit)
+            return
+        began = active.started_at = clock.monotonic()
+        try:
+            outcome = await self._executor.run(claim)
+        except (asyncio.CancelledError, GeneratorExit) as error:
+            if isinstance(error, GeneratorExit) and not is_current_task(active.task):
+                raise  # nobody awaits this run any more
+            # Without a reason, the handler has cancelled or closed the asyncio task of its run.
+            if not active.reason:
+                _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
+                outcome = failed(claim, error, "exception")
+        except Exception as error:  # noqa: BLE001 - a bug of ours must not hold the task for ever
+            _log.exception("task %s (%s): the executor failed", claim.id, claim.name)
+            outcome = failed(claim, error, "executor")
+        active.started_at = 0.0
+        active.took_s = clock.monotonic() - began
+        self.times.add_run(active.took_s)
+        if self._reporter.pending(claim.key):
+            await self._reporter.flush(claim.key)
+        self._finish(active, outcome, commit)
+
+    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
+        active.ended = True
+        if outcome is None or (active.reason == "lost" and outcome.kind != "succeeded"):
+            outcome = TaskOutcome("release", active.claim.id, active.claim.fence)
+        if outcome.kind == "succeeded":
+            self._succeeded += 1
+            counters = self._agent_counters[active.claim.name]
+            counters.succeeded += 1
+            counters.worked_s += active.took_s
+        elif outcome.kind in {"failed", "retry"}:
+            self._failed += 1
+            counters = self._agent_counters[active.claim.name]
+            counters.failed += 1
+            counters.worked_s += active.took_s
+        commit(active, outcome)
+
+    def _deadline_ns(self, claim: Claim) -> int:
+        """When the parent may assume that the child cannot stop this handler; 0 for never."""
+        timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(claim.name, 0)
+        if not timeout_ms:
+            return 0
+        late_s = self._delays_s.get(claim.name, 0.0) + KILL_GRACE_S
+        return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
+
+
+SLICE_S: Final = 0.004
+FIRST: Final = 8
+MOST: Final = 1024
+
+
+class StartPacer:
+    """Calls functions in order, a slice in each iteration of the event loop."""
+
+    def __init__(self) -> None:
+        self._queue: deque[Callable[[], None]] = deque()
+        self._slice = FIRST
+        self._began = 0.0
+        self._scheduled = False
+
+    def start(self, begin: Callable[[], None]) -> None:
+        """Call `begin` in this iteration of the event loop, or in a later one."""
+        self._queue.append(begin)
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_slice)
+
+    def _start_slice(self) -> None:
+        if self._began:
+            self._adapt(clock.monotonic() - self._began)
+        if not self._queue:
+            self._scheduled, self._began = False, 0.0
+            return
+        for _ in range(min(self._slice, len(self._queue))):
+            self._queue.popleft()()
+        self._began = clock.monotonic()
+        # the loop runs what was begun here before it calls this again
+        asyncio.get_running_loop().call_soon(self._start_slice)
+
+    def _adapt(self, took_s: float) -> None:
+        if took_s > SLICE_S:
+            self._slice = max(1, self._slice // 2)
+        elif took_s < SLICE_S / 4:
+            self._slice = min(MOST, self._slice * 2)

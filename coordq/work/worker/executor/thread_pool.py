@@ -1,0 +1,176 @@
+"""Threads for blocking calls: sync handlers and sync providers of dependencies.
+
+This is no concurrent.futures pool. A thread cannot be stopped from outside, so a handler that runs
+past its timeout keeps its thread. Here such a thread does not count towards the limit, so the
+others are not starved, and all threads are daemons, so none can keep the worker from exiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import blocking_call_hook
+from coordq.work.worker.executor.containment.working_directory import working_directory
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class _ThreadCall:
+    __slots__ = ("abandoned", "call", "ended", "future", "loop", "started", "title")
+
+    def __init__(self, call: Callable[[], Any], title: str) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.future: asyncio.Future[Any] = self.loop.create_future()
+        self.call = call
+        self.title = title
+        self.started = self.ended = self.abandoned = False
+
+
+class ThreadPool:
+    """Runs at most `limit` calls at a time; the others are queued. For one event loop."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self._jobs: SimpleQueue[_ThreadCall | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._idle = 0
+        """How many threads wait for a job that is not queued yet. The lock keeps it exact: if it
+        were too high, a job would be left to a busy thread."""
+        self._live = 0
+        self._stuck = 0
+        self._blocked = 0
+
+    @property
+    def stuck(self) -> int:
+        """How many threads run a call that nobody waits for any more."""
+        return self._stuck
+
+    async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function in a thread, with the caller's context variables.
+
+        If the caller is cancelled, a call that has not begun never does. One that has begun goes
+        on; its end is logged, and its result dropped.
+        """
+        context = contextvars.copy_context()
+        context.run(blocking_call_hook.set, self._make_room)
+        title = getattr(fn, "__qualname__", "a call")
+        job = _ThreadCall(partial(context.run, fn, *args, **kwargs), title)
+        with self._lock:
+            self._jobs.put(job)
+            self._grow()
+        try:
+            result, error = await job.future
+        except asyncio.CancelledError:
+            self._abandon(job)
+            raise
+        if error is not None:
+            raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
+        return result
+
+    def adopt_thread(self) -> Callable[[], None]:
+        """Count an existing thread as one of the pool; it must call the returned function."""
+        with self._lock:
+            self._live += 1
+        return self._work
+
+    @contextmanager
+    def _make_room(self) -> Iterator[None]:
+        """Do not count the calling thread meanwhile: it may wait for a call that is queued."""
+        with self._lock:
+            self._blocked += 1
+            if not self._jobs.empty():
+                self._grow()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._blocked -= 1
+
+    def _grow(self) -> None:
+        """Start a thread if none is idle and the limit allows it. Under the lock."""
+        if self._idle:
+            self._idle -= 1
+        elif self._live < self.limit + self._stuck + self._blocked:
+            self._live += 1
+            name = f"coordq-{self._live}"
+            BackgroundTasks.start_thread(self._work, name=name)
+
+    def _abandon(self, job: _ThreadCall) -> None:
+        job.future.cancel()
+        with self._lock:
+            job.abandoned = job.started and not job.ended
+            self._stuck += job.abandoned
+            if job.abandoned and not self._jobs.empty():
+                self._grow()
+
+    def _work(self) -> None:
+        while (job := self._next()) is not None:
+            with self._lock:
+                job.started = not job.future.cancelled()
+            if job.started:
+                self._run_job(job)
+            if self._is_spare():
+                return
+        with self._lock:
+            self._live -= 1
+
+    def _next(self) -> _ThreadCall | None:
+        with self._lock:
+            try:
+                return self._jobs.get_nowait()
+            except Empty:
+                self._idle += 1
+        return self._jobs.get()
+
+    def _is_spare(self) -> bool:
+        """Whether there is a thread too many, because one was replaced while it was stuck."""
+        with self._lock:
+            spare = self._live > self.limit + self._stuck + self._blocked
+            self._live -= spare
+            return spare
+
+    def _run_job(self, job: _ThreadCall) -> None:
+        result: Any = None
+        error: BaseException | None = None
+        thread = threading.get_ident()
+        working_directory.pool_threads.add(thread)
+        try:
+            result = job.call()
+        except StopIteration as stop:  # a coroutine cannot raise it
+            error = RuntimeError(repr(stop))
+        except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited
+            error = raised
+        working_directory.pool_threads.discard(thread)
+        if working_directory.changed_by:
+            working_directory.release(thread)
+        with self._lock:
+            job.ended = True
+            self._stuck -= job.abandoned
+        if job.abandoned:
+            _log.warning("%s ended after its run was over: its result is dropped", job.title)
+            return
+        try:
+            job.loop.call_soon_threadsafe(_settle, job.future, result, error)
+        except RuntimeError:
+            _log.warning("%s ended after the event loop: its result is dropped", job.title)
+
+    def close(self) -> None:
+        """Let idle threads end. Those that are stuck end with the process."""
+        with self._lock:
+            live = self._live
+        for _ in range(live):
+            self._jobs.put(None)
+
+
+def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    if not future.done():
+        future.set_result((result, error))

@@ -1,0 +1,97 @@
+"""Measures for how long slots are taken, handlers run, and tasks have waited.
+
+The sums include handlers that are still running, so an hour's work counts while it goes on. The
+buckets of histograms double: bucket n counts what took less than 2**n microseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.ids import created_ms
+from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
+from coordq.work.worker.shared_claim_table import BUCKETS, CounterField, Histogram, SharedClaimTable
+
+RUNS_MAX: Final = 1000
+"""Up to so many runs between two writes are all counted in the histogram."""
+
+
+class TimeAccounting:
+    """The times of one child, written into the claim table for the parent to add up.
+
+    Every task calls this, so a run is only appended to a list; sums are made when they are written.
+    """
+
+    __slots__ = (
+        "_held",
+        "_held_at",
+        "_held_s",
+        "_run_counts",
+        "_sampled",
+        "_took",
+        "_wait_counts",
+        "_worked_s",
+        "add_run",
+    )
+
+    def __init__(self) -> None:
+        self._held = 0
+        self._held_at = 0.0
+        self._held_s = 0.0
+        self._worked_s = 0.0
+        self._sampled = 0
+        self._wait_counts = [0] * BUCKETS
+        self._run_counts = [0] * BUCKETS
+        self._took: list[float] = []
+        self.add_run = self._took.append
+        """Note that a handler has ended, after so many seconds."""
+
+    def set_held(self, amount: int) -> None:
+        """Note that so many claims are held from now on."""
+        if amount == self._held:
+            return
+        now = clock.monotonic()
+        self._held_s += self._held * (now - self._held_at)
+        self._held, self._held_at = amount, now
+
+    def add_waits(self, claims: Sequence[Claim], granted_ms: int) -> None:
+        """Count how long tasks had waited. granted_ms: the time of their claim by Redis's clock.
+
+        Only those are counted that were ready at once and start for the first time: their ids
+        contain since when they wait, by the clock of who enqueued them. The tasks of one call were
+        queued together, so one stands for all: the first, then the second, and so on.
+        """
+        amount = len(claims)
+        self._sampled = (self._sampled + 1) % amount
+        claim = claims[self._sampled]
+        if claim.version == FIRST_CLAIM_VERSION:
+            waited_us = max(0, granted_ms - created_ms(claim.id)) * 1000
+            self._wait_counts[min(BUCKETS - 1, waited_us.bit_length())] += amount
+
+    def write(self, claim_table: SharedClaimTable, started_at: Iterable[float] = ()) -> None:
+        """Write all into the claim table. started_at: when the running handlers started."""
+        self._add_runs()
+        now = clock.monotonic()
+        held_s = self._held_s + self._held * (now - self._held_at)
+        worked_s = self._worked_s + sum(now - at for at in started_at)
+        claim_table.put(CounterField.HELD_MS, int(held_s * 1000))
+        claim_table.put(CounterField.WORKED_MS, int(worked_s * 1000))
+        claim_table.put_histogram(Histogram.WAITS, self._wait_counts)
+        claim_table.put_histogram(Histogram.RUNS, self._run_counts)
+
+    def _add_runs(self) -> None:
+        """Add all runs to the sum; of very many only a sample goes into the histogram."""
+        took = self._took
+        self._worked_s += sum(took)
+        weight = len(took) // RUNS_MAX + 1
+        for took_s in took[::weight]:
+            self._run_counts[int(took_s * 1e6).bit_length()] += weight
+        took.clear()
+
+
+def trimmed(counts: list[int]) -> list[int]:
+    """A histogram without the empty buckets at its end."""
+    last = max((at for at, amount in enumerate(counts) if amount), default=-1)
+    return counts[: last + 1]

@@ -1,0 +1,398 @@
+"""The worker's heartbeat: one round trip per shard and beat extends every lease of the worker.
+
+Most beats are brief, made of plain commands; a full one reports and learns everything else (see
+`heartbeat.py`). The parent sends them, because a child cannot be trusted to: a handler
+that blocks the event loop, or a C extension that holds the GIL, would silence a healthy process.
+
+Decides which of a worker's heartbeats must be full, and which can be brief.
+
+A full beat is the script `tasks/heartbeat`: it reports everything, and returns all news. A script
+costs Redis much more than plain commands. So what every beat must say, that the worker is alive and
+keeps these claims, is said by plain commands: a brief beat. Every third beat is also a check: it
+reports the counters, and learns whether there is anything that needs a full beat. So is the first
+beat after the worker has become busy or idle.
+
+Plain commands must name a moment by Redis's clock before they can ask for it. The answers to full
+and checking beats contain the time of Redis, and the worker counts on from there. The result is
+never ahead of Redis, and behind it by at most the time that the answer took.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.errors import CoordqError
+from coordq.work.process.redis_outages import OutageLog, last_call
+from coordq.work.tasks.calls.heartbeat import (
+    HeartbeatReply,
+    HeartbeatRequest,
+    brief_heartbeat,
+    heartbeat,
+    read_brief_reply,
+    reclaim_expired,
+    unregister_worker,
+)
+from coordq.work.worker.child_pool import ChildPool
+from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.settings import LEASE_BEATS, WorkerSettings
+from coordq.work.worker.shared_claim_table import ClaimRecord
+
+CHUNK: Final = 500
+"""Claims in one call."""
+RECLAIM_LIMIT: Final = 100
+RECLAIMS_MAX: Final = 50
+RETRY_S: Final = 0.3
+COUNTERS: Final = frozenset(
+    ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")
+)
+"""Fields that Redis may learn a few seconds late. A change of any other makes a beat full."""
+
+_log = logging.getLogger("coordq.worker")
+
+Info = Callable[[], dict[str, Any]]
+Claims = Sequence[tuple[ChildProcess, ClaimRecord]]
+
+
+class Heartbeat:
+    """Sends the heartbeats of one worker."""
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        *,
+        worker: str,
+        settings: WorkerSettings,
+        child_pool: ChildPool,
+        info: Info,
+    ) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._settings = settings
+        self._child_pool = child_pool
+        self._info = info
+        self.incarnation = 1
+        """How often the worker has joined the fleet: once more each time it was declared dead."""
+        self.lost = 0
+        """How many claims were taken from it."""
+        self._found_expired = [False] * engine.shards
+        """By shard: whether the last full beat found an expired lease."""
+        self._sent_info: dict[int, bytes] = {}
+        """By shard, like the next five: the info that Redis has."""
+        self._status: dict[int, dict[str, Any]] = {}
+        self._joined_as: dict[int, int] = {}
+        self._lost_claims: dict[int, set[str]] = {}
+        self._sent_busy = [False] * engine.shards
+        self._confirmed_ns = [0] * engine.shards
+        self._outages = [
+            OutageLog(_log, where=f" (shard {shard})", meanwhile="running tasks go on")
+            for shard in range(engine.shards)
+        ]
+        self._schedules = [
+            HeartbeatSchedule(beat_s=settings.beat_s, lease_s=settings.lease_s)
+            for _ in range(engine.shards)
+        ]
+        self._requested = [asyncio.Event() for _ in range(engine.shards)]
+        self._timeout_s = max(1.0, settings.lease_s / 3)
+
+    @property
+    def has_expired_leases(self) -> bool:
+        """Whether the last full beat on any shard found an expired lease."""
+        return any(self._found_expired)
+
+    def silent_s(self) -> float:
+        """For how long the shard that is silent longest has been so; infinite before `join`."""
+        return clock.monotonic() - min(self._confirmed_ns) / 1e9
+
+    async def join(self) -> None:
+        """Register the worker on every shard, before the first child claims."""
+        for shard in range(self._engine.shards):
+            moment_ns = int(clock.monotonic() * 1e9)
+            connection = await self._engine.dedicated(shard)
+            await self._call(connection, shard, ())
+            await connection.close()
+            self._confirm(shard, moment_ns)
+
+    async def run(self, shard: int) -> None:
+        """Send the heartbeats of one shard, for ever."""
+        connection, schedule = await self._engine.dedicated(shard), self._schedules[shard]
+        try:
+            while True:
+                began = clock.monotonic()
+                pause_s = self._settings.beat_s if await self._beat(connection, shard) else RETRY_S
+                now = clock.monotonic()
+                left_s = (pause_s + began - now) * random.uniform(0.98, 1.02)
+                # a beat that comes early takes back the claims whose lease expires before the next
+                await self._pause(shard, max(0.01, min(left_s, schedule.expiry_s - now)))
+        finally:
+            await connection.close()
+
+    async def _pause(self, shard: int, most_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(most_s):
+                await self._requested[shard].wait()
+        if self._requested[shard].is_set():
+            self._requested[shard].clear()
+            self._schedules[shard].interrupt()
+
+    def beat_now(self) -> None:
+        """Send a full beat now: there is news that others wait for."""
+        for soon in self._requested:
+            soon.set()
+
+    async def _beat(self, connection: DedicatedConnection, shard: int) -> bool:
+        claims = [
+            (child, claim)
+            for child in self._child_pool.children
+            for claim in child.claims()
+            if shard_of(claim.member) == shard
+        ]
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                if not await self._send_brief_beat(connection, shard, claims):
+                    await self._send_full_beat(connection, shard, claims)
+        except (CoordqError, TimeoutError) as error:
+            self._schedules[shard].interrupt()
+            self._outages[shard].failed(error)
+            return False
+        self._outages[shard].answered()
+        return True
+
+    async def _send_brief_beat(
+        self, connection: DedicatedConnection, shard: int, claims: Claims
+    ) -> bool:
+        """Beat by plain commands if that will do; false if a full beat must be sent instead."""
+        schedule, began = self._schedules[shard], clock.monotonic()
+        kind = schedule.next(began)
+        if kind is BeatKind.FULL or len(claims) > CHUNK:
+            return False
+        facts = self._info()
+        if _status_in(facts) != self._status.get(shard):
+            return False
+        # A change between idle and busy is sent at once, or `coordq top` is wrong for three beats.
+        is_busy = bool(facts.get("running"))
+        detailed = kind is BeatKind.CHECK or is_busy != self._sent_busy[shard]
+        info = _encoded(facts) if detailed else b""
+        news = info if info != self._sent_info.get(shard) else b""
+        members = tuple(claim.member for _, claim in claims)
+        request = HeartbeatRequest(self._worker, members, news, self._settings.lease_ms)
+        root, now_ms = keys.root(self._engine.namespace, shard), schedule.redis_ms(began)
+        lag_s = schedule.lag_s
+        replies = await connection.attempt(
+            *brief_heartbeat(root, request, now_ms, detailed=detailed)
+        )
+        replied_s, reply = clock.monotonic(), read_brief_reply(request, replies)
+        if not reply.ok:
+            return False
+        if reply.detailed:
+            self._sent_info[shard], schedule.expiry_s = info, _expiry(reply.lease_expires_in_ms)
+            self._sent_busy[shard] = is_busy
+            schedule.record_check(sent_s=began, received_s=replied_s, now_ms=reply.now_ms)
+        else:
+            schedule.record_keep_alive(sent_s=began)
+        if reply.claims_missing:
+            schedule.interrupt()
+        # the leases count from the moment that was sent, which may be behind by so much
+        self._confirm(shard, int((began - lag_s) * 1e9))
+        return True
+
+    async def _send_full_beat(
+        self, connection: DedicatedConnection, shard: int, claims: Claims
+    ) -> None:
+        """Report all claims, in as many calls as needed. The first one's start is confirmed."""
+        schedule, began = self._schedules[shard], clock.monotonic()
+        schedule.expiry_s = math.inf
+        lost: set[str] = set()
+        for first in range(0, max(1, len(claims)), CHUNK):
+            chunk = claims[first : first + CHUNK]
+            sent_s = clock.monotonic()
+            reply = await self._call(connection, shard, tuple(claim.member for _, claim in chunk))
+            replied_s = clock.monotonic()
+            _stop_handlers(chunk, reply)
+            lost.update(reply.lost)
+        self._count_lost_claims(shard, lost)
+        self._confirm(shard, int(began * 1e9))
+        schedule.record_full(sent_s=sent_s, received_s=replied_s, now_ms=reply.now_ms)
+        schedule.expiry_s = _expiry(reply.lease_expires_in_ms)
+        if reply.has_expired_leases:
+            await self._reclaim_expired(connection, shard)
+
+    async def _call(
+        self, connection: DedicatedConnection, shard: int, members: tuple[str, ...]
+    ) -> HeartbeatReply:
+        facts = self._info()
+        info = _encoded(facts)
+        news = b"" if self._sent_info.get(shard) == info else info
+        incarnation = self.incarnation
+        joins = self._joined_as.get(shard) != incarnation
+        request = HeartbeatRequest(
+            self._worker, members, news, self._settings.lease_ms, may_join=joins
+        )
+        reply = await connection.run(heartbeat(shard, request))
+        self._found_expired[shard] = reply.has_expired_leases
+        if reply.known:
+            self._sent_info[shard], self._joined_as[shard] = info, incarnation
+            self._status[shard] = _status_in(facts)
+            self._sent_busy[shard] = bool(facts.get("running"))
+        else:
+            self._rejoin_fleet(shard)
+        return reply
+
+    def _rejoin_fleet(self, shard: int) -> None:
+        """Join anew, as a new incarnation: Redis does not know the worker, it was declared dead.
+
+        The incarnation grows once, however many shards have removed the worker.
+        """
+        if self._joined_as.get(shard) == self.incarnation:
+            self.incarnation += 1
+            _log.warning("was declared dead: goes on as incarnation %d", self.incarnation)
+        for known in (self._sent_info, self._status, self._joined_as):
+            known.pop(shard, None)
+        self._requested[shard].set()
+
+    def _count_lost_claims(self, shard: int, lost: set[str]) -> None:
+        """Count each lost claim once, though Redis reports it until its handler has stopped."""
+        self.lost += len(lost - self._lost_claims.get(shard, set()))
+        self._lost_claims[shard] = lost
+
+    def _confirm(self, shard: int, moment_ns: int) -> None:
+        self._confirmed_ns[shard] = moment_ns
+        self._child_pool.confirm(shard, moment_ns)
+
+    async def _reclaim_expired(self, connection: DedicatedConnection, shard: int) -> None:
+        for _ in range(RECLAIMS_MAX):
+            reclaimed = await connection.run(reclaim_expired(shard, limit=RECLAIM_LIMIT))
+            if reclaimed.count:
+                _log.warning("took back %d claims whose lease had expired", reclaimed.count)
+            self._schedules[shard].expiry_s = _expiry(reclaimed.lease_expires_in_ms)
+            if reclaimed.count < RECLAIM_LIMIT:
+                return
+
+    async def leave(self) -> None:
+        """Tell Redis that the worker ends, if it answers."""
+
+        async def leave_all() -> None:
+            for shard in range(self._engine.shards):
+                await self._engine.run(unregister_worker(shard, self._worker))
+
+        await last_call(leave_all(), "the worker could not be unregistered", log=_log)
+
+
+def _expiry(expires_in_ms: int | None) -> float:
+    """When to take back a claim whose lease expires: a little late, at random between workers."""
+    if expires_in_ms is None:
+        return math.inf
+    return clock.monotonic() + max(0, expires_in_ms) / 1000 + random.uniform(0.02, 0.2)
+
+
+def _encoded(info: dict[str, Any]) -> bytes:
+    return json.dumps(info, separators=(",", ":")).encode()
+
+
+def _status_in(info: dict[str, Any]) -> dict[str, Any]:
+    """The info without counters: what others act on."""
+    status = {name: fact for name, fact in info.items() if name not in COUNTERS}
+    status["children"] = [{**child, "running": 0} for child in info["children"]]
+    return status
+
+
+def _stop_handlers(claims: Claims, reply: HeartbeatReply) -> None:
+    """Tell the children to stop the handlers of claims that are lost or cancelled."""
+    if not reply.lost and not reply.cancelled:
+        return
+    by_member = {claim.member: (child, claim) for child, claim in claims}
+    for reason, members in (("lost", reply.lost), ("cancelled", reply.cancelled)):
+        for member in members:
+            child, claim = by_member[member]
+            child.cancel(claim, reason)
+
+
+CHECK_EVERY: Final = 3
+"""Every so many beats one checks. With one more beat in between, a lease that was just extended at
+the last check could be about to expire, without anybody knowing that claims must be taken back."""
+SLACK_BEATS: Final = 0.25
+"""If the time of Redis is known less exactly, or a beat is later, the next beat is full."""
+
+
+class BeatKind(Enum):
+    """The kinds of heartbeats."""
+
+    FULL = "full"
+    CHECK = "check"
+    KEEP_ALIVE = "keep-alive"
+
+
+class HeartbeatSchedule:
+    """The heartbeats of one worker on one shard. Times are monotonic seconds of the worker."""
+
+    def __init__(self, *, beat_s: float, lease_s: float) -> None:
+        self._beat_s = beat_s
+        self._lease_is_long = lease_s >= beat_s * LEASE_BEATS
+        self._must_be_full = True
+        self._brief = 0
+        self._sent_s = self._received_s = self._last_s = 0.0
+        self._now_ms = 0
+        self.expiry_s = math.inf
+        """When the next lease on the shard expires, of whichever worker."""
+
+    @property
+    def lag_s(self) -> float:
+        """How far the assumed time of Redis may be behind: as long as the answer took."""
+        return self._received_s - self._sent_s
+
+    def next(self, now_s: float) -> BeatKind:
+        """The kind of the beat that is sent now."""
+        if not self._may_be_brief(now_s):
+            return BeatKind.FULL
+        soon = self.expiry_s - now_s <= self._beat_s
+        return (
+            BeatKind.CHECK if soon or (self._brief + 1) % CHECK_EVERY == 0 else BeatKind.KEEP_ALIVE
+        )
+
+    def _may_be_brief(self, now_s: float) -> bool:
+        """Whether nothing that a full beat would learn is urgent."""
+        slack_s = self._beat_s * SLACK_BEATS
+        return (
+            self._lease_is_long
+            and not self._must_be_full
+            and self.lag_s <= slack_s
+            and now_s - self._last_s - self._beat_s <= slack_s
+            and self.expiry_s > now_s
+        )
+
+    def redis_ms(self, now_s: float) -> int:
+        """The time of Redis in ms, estimated from the last answer; never ahead of it."""
+        return self._now_ms + math.floor((now_s - self._received_s) * 1000)
+
+    def record_full(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
+        """Note that a full beat was answered. now_ms: the time of Redis."""
+        self._brief, self._must_be_full, self._last_s = 0, False, sent_s
+        self._set_clock(sent_s, received_s, now_ms)
+
+    def record_check(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
+        """Note that a checking beat was accepted."""
+        self.record_keep_alive(sent_s=sent_s)
+        self._set_clock(sent_s, received_s, now_ms)
+
+    def record_keep_alive(self, *, sent_s: float) -> None:
+        """Note that a brief beat was accepted."""
+        self._last_s = sent_s
+        self._brief += 1
+
+    def _set_clock(self, sent_s: float, received_s: float, now_ms: int) -> None:
+        self._sent_s, self._received_s, self._now_ms = sent_s, received_s, now_ms
+
+    def interrupt(self) -> None:
+        """Make the next beat full: the last one failed or was not enough, or there is news."""
+        self._must_be_full = True

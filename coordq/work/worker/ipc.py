@@ -1,0 +1,116 @@
+"""Messages between a worker's parent process and a child: one JSON object per line, over a socket.
+
+The kernel closes the socket when either process ends, however that happens. A child that reads the
+end has lost its parent: it gives its claims back and exits.
+
+| from the parent | means |
+| --- | --- |
+| `{"do": "start", "settings": {...}, ...}` | the first line: settings, and the name for logs |
+| `{"do": "cancel", "member": ..., "reason": ...}` | stop this handler; "lost": not our claim now |
+| `{"do": "drain"}` | claim nothing more, finish what runs, exit |
+| `{"do": "stop"}` | cancel what runs, give it back, exit |
+| `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
+| `{"do": "check", "round": n}` | burst: report when you are idle |
+
+| from the child | means |
+| --- | --- |
+| `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
+| `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
+| `{"event": "pong", "id": ...}` | the answer to a ping |
+| `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
+| `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
+| `{"event": "shutdown"}` | RQ's command: drain the whole worker |
+| `{"event": "bye"}` | it exits as planned |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from coordq.base.json_fields import read_json
+
+LINE_MAX: Final = 4 * 1024 * 1024
+"""Bytes; enough for a child with thousands of task names."""
+
+Message = dict[str, Any]
+
+
+def parse(line: bytes) -> Message | None:
+    """The message in a line; None if it is no JSON object."""
+    try:
+        message = read_json(line)
+    except ValueError:
+        return None
+    return message if isinstance(message, dict) else None
+
+
+def encode(message: Message) -> bytes:
+    """A message as a line."""
+    return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+
+
+def receive(sock: socket.socket) -> Message | None:
+    """Read one message without an event loop; None at the end. For a child's first message."""
+    line = bytearray()
+    while not line.endswith(b"\n"):
+        # one byte at a time: what follows the line must be left to the event loop's reader
+        byte = sock.recv(1)
+        if not byte or len(line) > LINE_MAX:
+            return None
+        line += byte
+    return parse(bytes(line))
+
+
+def send(sock: socket.socket, message: Message) -> None:
+    """Send a message without an event loop. Does nothing if the other end is closed."""
+    try:
+        sock.sendall(encode(message))
+    except OSError:
+        return
+
+
+class IPCConnection:
+    """One end of the socket, on a running event loop."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def open(cls, sock: socket.socket) -> IPCConnection:
+        """Take over a connected socket."""
+        sock.setblocking(False)  # noqa: FBT003 - the name says what it is
+        return cls(*await asyncio.open_unix_connection(sock=sock, limit=LINE_MAX))
+
+    def send(self, message: Message) -> None:
+        """Send a message. Does nothing if the other end is closed; `messages` ends then."""
+        if not self._writer.is_closing():
+            self._writer.write(encode(message))
+
+    async def messages(self) -> AsyncIterator[Message]:
+        """Yields the messages of the other end, until it is closed."""
+        while True:
+            try:
+                line = await self._reader.readline()
+            except (OSError, ValueError):  # ValueError: a line longer than LINE_MAX
+                return
+            if not line.endswith(b"\n"):
+                return
+            if (message := parse(line)) is not None:
+                yield message
+
+    async def flush(self, timeout_s: float = 1.0) -> None:
+        """Wait until all messages are sent, at most `timeout_s`."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._writer.drain()
+        except (OSError, TimeoutError):
+            return
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._writer.close()

@@ -1,0 +1,66 @@
+"""Receives a worker's commands through Redis: cancel a task, drain, stop, dump the stacks.
+
+They arrive at once, but may be lost. A cancel that is lost comes late, not never: the next full
+heartbeat tells of it as well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import random
+from collections.abc import Callable
+from typing import Final
+
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.errors import CoordqError
+from coordq.work.worker.ipc import Message, parse
+
+COMMAND_TTL_MS: Final = 60_000
+BLOCK_S: Final = 20.0
+RETRY_S: Final = 0.5
+
+_log = logging.getLogger("coordq.worker")
+
+
+async def listen(
+    engine: AsyncEngine, shard: int, *, worker: str, handle: Callable[[Message], None]
+) -> None:
+    """Pass the commands that arrive on one shard to `handle`, for ever."""
+    connection = await engine.dedicated(shard)
+    key = keys.inbox(keys.root(engine.namespace, shard), worker)
+    try:
+        while True:
+            try:
+                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+            except CoordqError:
+                await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+                continue
+            if reply is None:
+                continue
+            message = parse(reply[1])
+            if message is None:
+                _log.warning("ignored a command that is not a JSON object: %.80r", reply[1])
+                continue
+            try:
+                handle(message)
+            except Exception:  # noqa: BLE001 - one bad command must not end the process
+                _log.exception("ignored a command that failed: %.80r", reply[1])
+    finally:
+        await connection.close()
+
+
+def reply_inbox_name(command_id: str) -> str:
+    """Name of the inbox in which the sender of a command waits for replies."""
+    return f"order.{command_id}"
+
+
+def reply_to_command(
+    command_id: str, message: Message, *, ttl_ms: int = COMMAND_TTL_MS
+) -> Call[int]:
+    """Reply to a command; returns how many replies the sender has not fetched yet."""
+    text = json.dumps(message, separators=(",", ":"))
+    return Call("tasks/reply_to_command", 0, (command_id, text, ttl_ms), int)

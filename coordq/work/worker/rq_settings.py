@@ -1,0 +1,49 @@
+"""The settings of a worker that runs RQ's jobs: the options `--rq...`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.number_validation import check_range
+from coordq.errors import InvalidOption
+from coordq.work.tasks.spec import MAX_CRASHES
+
+ATTEMPTS_MAX: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class RQSettings:
+    """How a worker runs RQ's jobs. Classes and functions are dotted paths; "" is RQ's default."""
+
+    queues: tuple[str, ...]
+    """RQ's names. The first one is emptied first."""
+    fair: bool = False
+    """Take from the queues in turn."""
+    attempts: int = MAX_CRASHES
+    """How often a job is started at most if its process or its worker dies."""
+    serializer: str = ""
+    """`json`, `pickle` or a path. With any but pickle, nothing is unpickled."""
+    job_class: str = ""
+    queue_class: str = ""
+    worker_class: str = ""
+    exception_handlers: tuple[str, ...] = ()
+    preload: tuple[str, ...] = ()
+    """Modules that are imported once, before the first job."""
+    result_ttl_s: int = 500
+    """How long results are kept, of jobs that do not say; -1: for ever."""
+
+    def check(self) -> None:
+        """Raise InvalidOption for invalid settings."""
+        if not self.queues or not all(self.queues):
+            raise InvalidOption(
+                "--rq needs names of queues, such as --rq high,default.", option="rq"
+            )
+        check_range("--rq-attempts", self.attempts, 1, ATTEMPTS_MAX)
+        check_range("--rq-result-ttl", self.result_ttl_s, -1, 2**31)
+
+    @classmethod
+    def from_dict(cls, facts: dict[str, Any]) -> RQSettings:
+        """The inverse of `dataclasses.asdict`, also after a passage through JSON."""
+        lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
+        return cls(**{**facts, **lists})

@@ -1,0 +1,114 @@
+"""Stores the schedules that the tasks of one worker declare.
+
+It replaces and deletes schedules only when the worker has loaded other declarations: at its start,
+and after a reload. So an old worker that replaces a child during a deploy does not undo the deploy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base import features
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import Conflict, CoordqError, InvalidInput, suppress_errors
+from coordq.work.process.redis_outages import RefusalBackoff, last_call
+from coordq.work.schedules import operations
+from coordq.work.schedules.model import read_schedule
+
+CHECK_S: Final = 2.0
+"""How often it checks whether the worker has rejoined the fleet. A supervisor that starts together
+with the worker has this time before it is reported as missing."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ScheduleRegistrar:
+    """Keeps the declared schedules in Redis up to date for one worker."""
+
+    def __init__(self, engine: AsyncEngine, *, incarnation: Callable[[], int]) -> None:
+        self._engine = engine
+        self._incarnation = incarnation
+        self._loaded: tuple[dict[str, str], dict[str, list[str]]] = ({}, {})
+        """The texts of schedules by name, and the task names by agent."""
+        self._stored = self._loaded
+        self._stored_incarnation = 0
+        self._leader_checked = False
+        self._changed = asyncio.Event()
+
+    def update(self, declared: Mapping[str, str], agents: Iterable[Mapping[str, Any]]) -> None:
+        """Takes over the schedules and agents that a child has loaded."""
+        self._loaded = (dict(declared), {agent["name"]: agent["tasks"] for agent in agents})
+        if self._loaded != self._stored:
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Stores the schedules whenever they have changed, for ever."""
+        backoff = RefusalBackoff(_log)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    await self._changed.wait()
+            self._changed.clear()
+            try:
+                await self.store()
+                backoff.logged = False
+            except CoordqError as error:
+                await backoff.pause("updating the schedules", error)
+
+    async def store(self) -> None:
+        """Stores what has changed. Raises the errors of the engine."""
+        loaded, incarnation = self._loaded, self._incarnation()
+        declared, tasks = loaded
+        if loaded != self._stored:
+            await self._add(declared, may_replace=True)
+            await self._delete_undeclared(declared, tasks)
+        elif incarnation != self._stored_incarnation:  # Redis may have lost its data
+            await self._add(declared, may_replace=False)
+        elif declared and not self._leader_checked:
+            if not await features.load_part("has_scheduler")(self._engine):
+                _log.warning("%s", operations.NO_SUPERVISOR)
+            self._leader_checked = True
+        self._stored, self._stored_incarnation = loaded, incarnation
+
+    async def flush(self) -> None:
+        """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
+        if self._loaded[0] != self._stored[0]:
+            await last_call(self.store(), "the schedules could not be stored", log=_log)
+
+    async def _add(self, declared: dict[str, str], *, may_replace: bool) -> None:
+        for name, text in declared.items():
+            try:
+                schedule = read_schedule(name, text.encode())
+                view = await operations.add(
+                    self._engine, schedule, paused=False, may_replace=may_replace
+                )
+            except (InvalidInput, ValueError) as error:
+                _log.warning("schedule %s is not stored: %s", name, error)
+            except Conflict:
+                _log.info("schedule %s was changed by somebody else, and stays so", name)
+            else:
+                _log.info("schedule %s is %s", name, view.change)
+
+    async def _delete_undeclared(
+        self, declared: dict[str, str], tasks: dict[str, list[str]]
+    ) -> None:
+        for view in await operations.list_schedules(self._engine):
+            name, agent, task = view.name, view.schedule.declared_by, view.schedule.task
+            if name in declared or agent not in tasks:
+                continue
+            if task in tasks[agent]:
+                with suppress_errors("schedule-not-found"):
+                    await operations.delete_schedule(self._engine, name)
+                _log.info("schedule %s is deleted: task %s no longer declares it", name, task)
+            else:  # another worker may load more tasks of this agent
+                _log.warning(
+                    "agent %s has no task %s here; if it was removed, run: "
+                    "coordq schedule delete %s",
+                    agent,
+                    task,
+                    name,
+                )

@@ -1,0 +1,153 @@
+"""The settings of a worker; `start.run_worker` runs one."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import re
+import socket
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from coordq.base.names import check_name
+from coordq.base.number_validation import check_range
+from coordq.errors import InvalidOption
+from coordq.work.worker.rq_settings import RQSettings
+
+PROCESSES_MAX: Final = 256
+CONCURRENCY_MAX: Final = 4096
+LEASE_BEATS: Final = 5
+CLAIMANTS: Final = "abc"
+"""A child claims under three names, `<worker>/<child>.<generation>:<a, b or c>`: see
+`work/worker/executor/task_consumer.py`."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """All settings of one worker. Times are seconds unless the name says otherwise."""
+
+    targets: tuple[str, ...]
+    """Files, folders or modules that the children load, each with an optional `:object`."""
+    url: str | None = None
+    """The address of Redis; None for COORDQ_URL or the embedded server."""
+    namespace: str | None = None
+    consensus: str | None = None
+    """The address of the consensus store; None for COORDQ_CONSENSUS."""
+    processes: int = 1
+    """How many child processes."""
+    concurrency: int = 16
+    """How many tasks a child holds at once; 1 or 2 for handlers that compute rather than wait."""
+    threads: int = 0
+    """How many sync handlers a child runs at once; 0 for as many as `concurrency`."""
+    queues: tuple[tuple[str, int], ...] = ()
+    """(name, weight). With equal weights the queues are served strictly in this order; else each
+    claim draws an order in which a queue comes first in proportion to its weight. Empty: `default`
+    and the queues that the tasks name."""
+    name: str = ""
+    """Shown in lists; a suffix makes it unique. Empty for the host's name."""
+    zone: str = ""
+    """Host, rack or site: machines that fail together."""
+    labels: dict[str, str] = field(default_factory=dict)
+    beat_s: float = 2.0
+    lease_s: float = 0.0
+    """How long a lease lasts; at least three heartbeats, five by default."""
+    burst: bool = False
+    """Exit when nothing is ready, due or running. Tasks that are scheduled for later or suspended
+    are left to the next worker."""
+    reload: bool = False
+    """Replace the children when a source file of the targets changes."""
+    max_tasks: int = 0
+    """Replace a child after it has started so many tasks; 0 for never."""
+    max_rss_mb: float = 0.0
+    """Replace a child that uses more memory, in MiB; 0 for never."""
+    drain_timeout_s: float = 30.0
+    """How long running tasks may go on after the first TERM."""
+    gossip: str = ""
+    """HOST:PORT of its gossip member; the port may be 0 or FIRST-LAST. Empty for no gossip."""
+    gossip_advertise: str = ""
+    """HOST or HOST:PORT at which others reach the member, if that differs."""
+    gossip_seeds: str = ""
+    """Members to join, as `a:7946,b:7946`, besides those in Redis. Empty for COORDQ_GOSSIP."""
+    health_port: int | None = None
+    """Serve /healthz and /readyz on this port; 0 for any free port, None for no server."""
+    health_host: str = "127.0.0.1"
+    stall_after_s: float = 10.0
+    """A child whose event loop has been blocked for so long is stalled."""
+    stall_policy: Literal["report", "kill"] = "report"
+    """kill: kill a stalled child after twice that time."""
+    log_format: Literal["text", "json"] = "text"
+    log_level: str = "info"
+    spawner_fds: tuple[int, ...] = ()
+    """File descriptors of the spawner that started it, if any; see `spawner_link.py`."""
+    rq: RQSettings | None = None
+    """With these its children run RQ's jobs, one at a time each, and no targets."""
+
+    def __post_init__(self) -> None:
+        if self.lease_s == 0:
+            object.__setattr__(self, "lease_s", self.beat_s * LEASE_BEATS)
+
+    def check(self, *, needs_targets: bool = True) -> None:
+        """Raise InvalidOption or InvalidInput (invalid-name) for invalid settings."""
+        if self.rq is not None:
+            self.rq.check()
+        elif needs_targets and not self.targets:
+            raise InvalidOption(
+                "Nothing to run: name a file, a folder or a module.", option="targets"
+            )
+        check_range("processes", self.processes, 1, PROCESSES_MAX)
+        check_range("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
+        check_range("threads", self.threads, 0, CONCURRENCY_MAX)
+        check_range("beat_s", self.beat_s, 0.05, 3600)
+        check_range("lease_s", self.lease_s, self.beat_s * 3, 86_400)
+        check_range("drain_timeout_s", self.drain_timeout_s, 0, 86_400)
+        check_range("stall_after_s", self.stall_after_s, 0.5, 86_400)
+        check_range("max_tasks", self.max_tasks, 0, 2**53)
+        check_range("max_rss_mb", self.max_rss_mb, 0, 2**53)
+        for queue, weight in self.queues:
+            check_name("queue", queue)
+            check_range(f"the weight of {queue}", weight, 1, 1000)
+        if self.zone:
+            check_name("zone", self.zone)
+        if self.name:
+            check_name("worker", self.name)
+            if ":" in self.name:
+                raise InvalidOption(f"A worker's name has no ':': {self.name!r}.", option="name")
+
+    @property
+    def lease_ms(self) -> int:
+        """The lease in milliseconds."""
+        return round(self.lease_s * 1000)
+
+    @property
+    def beat_ms(self) -> int:
+        """The time between heartbeats in milliseconds."""
+        return round(self.beat_s * 1000)
+
+    @property
+    def tick_s(self) -> float:
+        """How often a child shows that its event loop runs."""
+        return min(0.5, self.beat_s)
+
+    def to_dict(self) -> dict[str, Any]:
+        """The settings as plain JSON, for a child process."""
+        return dataclasses.asdict(self)
+
+    @classmethod
+    def from_dict(cls, facts: dict[str, Any]) -> WorkerSettings:
+        """The inverse of `to_dict`, also after a passage through JSON."""
+        queues = tuple((str(name), int(weight)) for name, weight in facts["queues"])
+        lists = {
+            "targets": tuple(facts["targets"]),
+            "spawner_fds": tuple(facts.get("spawner_fds", ())),
+        }
+        rq = RQSettings.from_dict(facts["rq"]) if facts.get("rq") else None
+        return cls(**{**facts, **lists, "queues": queues, "rq": rq})
+
+
+def unique_name(name: str, *, default: str) -> str:
+    """`name`, else the host's, else `default`, with a suffix that no other process has.
+
+    Not even the former process of a restarted container has it, whose host and pid are the same.
+    """
+    host = name or re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:60] or default
+    return f"{host.lstrip('.-') or default}.{os.getpid()}-{os.urandom(2).hex()}"

@@ -1,0 +1,101 @@
+"""Notices children whose event loop is blocked.
+
+The parent's heartbeat keeps the leases of such a child, so that its tasks are not started twice.
+The child's missing tick marks it as `stalled`: this is reported, and by policy the child is killed.
+A handler with a timeout that blocks the loop for longer gets its child killed in any case, because
+nothing else can stop it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.durations import format_duration
+from coordq.work.worker.child_pool import ChildPool
+from coordq.work.worker.child_process import ChildPhase, ChildProcess
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import CounterField
+
+CHECK_MAX_S: Final = 1.0
+CHECK_MIN_S: Final = 0.1
+BLOCKED_S: Final = 1.5
+"""A loop that has been blocked for so long cannot enforce a timeout."""
+
+_log = logging.getLogger("coordq.worker")
+
+OnStall = Callable[[ChildProcess, float], None]
+"""Called with the child and for how many seconds its loop has been blocked."""
+
+
+class StallDetector:
+    """Watches the ticks of all children."""
+
+    def __init__(
+        self, settings: WorkerSettings, *, child_pool: ChildPool, on_stall: OnStall
+    ) -> None:
+        self._settings = settings
+        self._child_pool = child_pool
+        self._on_stall = on_stall
+        self._period_s = min(CHECK_MAX_S, max(CHECK_MIN_S, settings.stall_after_s / 4))
+
+    async def run(self) -> None:
+        """Check all children, for ever."""
+        last = clock.monotonic()
+        while True:
+            await asyncio.sleep(self._period_s)
+            now = clock.monotonic()
+            # If this process was stopped itself (machine suspended, SIGSTOP), ticks say nothing.
+            if now - last < self._period_s + CHECK_MAX_S:
+                for child in list(self._child_pool.children):
+                    if child.phase in {ChildPhase.SERVING, ChildPhase.DRAINING}:
+                        self._check(child)
+            last = now
+
+    def _check(self, child: ChildProcess) -> None:
+        age_s = child.tick_age_s()
+        limit_s = self._settings.stall_after_s
+        if child.stalled and age_s < limit_s:
+            child.stalled = False
+            _log.info("child %d (pid %d) runs again", child.index, child.pid)
+        elif not child.stalled and age_s > limit_s:
+            child.stalled = True
+            self._report(child, age_s)
+        if age_s > limit_s * 2 and self._settings.stall_policy == "kill":
+            _log.error("child %d (pid %d) is killed: its loop is blocked", child.index, child.pid)
+            child.kill()
+        elif age_s > BLOCKED_S:
+            self._kill_if_overdue(child)
+
+    def _report(self, child: ChildProcess, age_s: float) -> None:
+        tasks = [one.member.partition("|")[0] for one in child.claims()]
+        _log.warning(
+            "child %d (pid %d) is stalled: its loop has been blocked for %s; it holds %s",
+            child.index,
+            child.pid,
+            format_duration(age_s * 1000),
+            ", ".join(tasks[:5]) or "nothing",
+        )
+        self._on_stall(child, age_s)
+
+    def _kill_if_overdue(self, child: ChildProcess) -> None:
+        now_ns = clock.monotonic() * 1e9
+        overdue = [one for one in child.claims() if 0 < one.deadline_ns < now_ns]
+        if overdue:
+            _log.error(
+                "child %d (pid %d) is killed: task %s is past its timeout and blocks the loop",
+                child.index,
+                child.pid,
+                overdue[0].member.partition("|")[0],
+            )
+            child.kill(frozenset(one.member for one in overdue))
+        elif 0 < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
+            _log.error(
+                "child %d (pid %d) is killed: a listener is past its timeout, the loop is blocked",
+                child.index,
+                child.pid,
+            )
+            child.kill(frozenset())

@@ -1,0 +1,53 @@
+"""Adds what the agents of one worker have done to their totals in Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+from uuid import uuid4
+
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.errors import CoordqError
+from coordq.work.tasks.calls.agent_totals import (
+    AGENTS_PER_CALL,
+    NO_RUNS,
+    AgentTotals,
+    add_agent_totals,
+)
+from coordq.work.worker.agent_counters import AgentSums
+
+KEEP_MS: Final = 86_400_000
+"""A worker that lost a reply may be cut off for so long, and still counts nothing twice."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class TotalsReporter:
+    """Runs in the parent, on the counters that children keep anyway: no task waits for it."""
+
+    def __init__(self, engine: AsyncEngine, counters: Callable[[], AgentSums]) -> None:
+        self._engine = engine
+        self._counters = counters
+        self._source = uuid4().hex
+        self._saved: dict[str, AgentTotals] = {}
+
+    async def run(self, interval_s: float) -> None:
+        """Flush at intervals, for ever."""
+        while True:
+            await asyncio.sleep(interval_s)
+            try:
+                await self.flush()
+            except CoordqError as error:  # the heartbeat reports outages
+                _log.debug("the totals of agents are sent again later: %s", error)
+
+    async def flush(self) -> None:
+        """Send the counters that have changed. An idle worker sends nothing."""
+        counts = [(name, AgentTotals(*row[:3])) for name, row in self._counters().items()]
+        changed = [(name, one) for name, one in counts if one != self._saved.get(name, NO_RUNS)]
+        for page in chunks(changed, AGENTS_PER_CALL):
+            call = add_agent_totals(self._source, dict(page), self._saved, keep_ms=KEEP_MS)
+            await self._engine.run(call)
+            self._saved.update(page)

@@ -1,0 +1,424 @@
+"""A worker's parent process: starts children, sends heartbeats, passes on commands, shuts down.
+
+It loads none of the user's code, so nothing that a handler does can delay a heartbeat.
+
+Runs a worker: `run_worker(settings)` returns the exit code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import logging
+import os
+import signal
+import socket
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import coordq
+from coordq.base import clock, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.base.settings import get as get_setting
+from coordq.base.wording import pluralize
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.call import Call
+from coordq.work.process import logs
+from coordq.work.process.gossip import GossipStatus, process_gossip
+from coordq.work.process.health_server import HealthServer
+from coordq.work.process.main_process import run_main
+from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
+from coordq.work.process.redis_outages import last_call
+from coordq.work.process.shutdown import Shutdown, ShutdownStage
+from coordq.work.process.spawner_link import SpawnerLink
+from coordq.work.tasks.events.model import add_event
+from coordq.work.worker import agent_counters, reload, remote_commands
+from coordq.work.worker.burst import Burst
+from coordq.work.worker.child_pool import ChildPool, SpawnChild
+from coordq.work.worker.child_process import ChildPhase, ChildProcess
+from coordq.work.worker.executor.time_accounting import trimmed
+from coordq.work.worker.heartbeat import Heartbeat
+from coordq.work.worker.ipc import Message
+from coordq.work.worker.remote_commands import reply_to_command
+from coordq.work.worker.schedule_registrar import ScheduleRegistrar
+from coordq.work.worker.settings import WorkerSettings, unique_name
+from coordq.work.worker.stall_detector import StallDetector
+from coordq.work.worker.totals_reporter import TotalsReporter
+
+if TYPE_CHECKING:
+    from coordq.fleet.agents.registrar import AgentRegistrar
+    from coordq.fleet.bus.listeners.heartbeat import ListenerHeartbeat
+
+REDIS_TIMEOUT_S: Final = 1.0
+"""The parent repeats its calls itself, because each must report what is true at that moment."""
+LAST_CALLS_S: Final = 3.0
+CUT_OFF_BEATS: Final = 2
+"""After so many intervals without an answer of Redis it says so by gossip."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class Worker:
+    """One worker, from its first heartbeat to its exit code."""
+
+    def __init__(
+        self, settings: WorkerSettings, *, name: str, spawn: SpawnChild = ChildProcess.spawn
+    ) -> None:
+        self._spawn = spawn
+        self._settings = settings
+        self._name = name
+        self._gossip = process_gossip(settings, name=name, kind="worker")
+        self._host = socket.gethostname()
+        self._started_ms = clock.now_ms()
+        self._ended = asyncio.Event()
+        self._loops = BackgroundTasks(self._on_failure)
+        self._failed = False
+        self._background = BackgroundTasks()
+        self._shutdown = Shutdown(
+            drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
+        )
+        self._burst = Burst(done=self._end_burst)
+        self._health = HealthServer(self._health_status)
+        self._example = ""
+        self._files: reload.Snapshot = {}
+        self._engine: AsyncEngine
+        self._child_pool: ChildPool
+        self._heartbeat: Heartbeat
+        self._listeners: ListenerHeartbeat | None = None
+        self._registrar: AgentRegistrar
+        self._totals: TotalsReporter
+        self._schedules: ScheduleRegistrar
+
+    async def run(self) -> int:
+        """Work until told to stop, or until a burst is done; returns the exit code."""
+        settings = self._settings
+        self._engine = await open_async_engine(
+            settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
+        )
+        async with self._engine, self._gossip.running(self._engine):
+            return await self._run()
+
+    async def _run(self) -> int:
+        settings, address = self._settings, self._engine.address
+        self._child_pool = ChildPool(
+            # In a child, the application may change the environment and the working directory.
+            replace(settings, url=address.with_shards, namespace=address.namespace),
+            worker=self._name,
+            engine=self._engine,
+            on_message=self._on_message,
+            on_change=self._on_change,
+            spawn=self._spawn,
+            on_failure=self._on_failure,
+        )
+        self._heartbeat = Heartbeat(
+            self._engine,
+            worker=self._name,
+            settings=settings,
+            child_pool=self._child_pool,
+            info=self._info,
+        )
+        self._registrar = features.load_part("agent_registrar")(
+            self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
+        )
+        self._schedules = ScheduleRegistrar(
+            self._engine, incarnation=lambda: self._heartbeat.incarnation
+        )
+        self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
+        await self._health.start(settings.health_host, settings.health_port, log=_log)
+        await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
+        self._engine.redis_timeout_s = REDIS_TIMEOUT_S
+        self._watch_signals()
+        if settings.reload:
+            self._files = await asyncio.to_thread(reload.snapshot, settings.targets)
+        await self._child_pool.start()
+        self._start_loops()
+        await self._ended.wait()
+        return await self._close()
+
+    def _watch_signals(self) -> None:
+        self._shutdown.watch_signals()
+        SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
+        faulthandler.register(signal.SIGUSR2, all_threads=True)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self._child_pool.dump)
+
+    def _start_loops(self) -> None:
+        settings = self._settings
+        for shard in range(self._engine.shards):
+            self._loops.start(self._heartbeat.run(shard))
+            if self._engine.shards > 1:
+                self._loops.start(OutboxRelay(self._engine, shard).run())
+            self._loops.start(
+                remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
+            )
+        if store_url := settings.consensus or get_setting("CONSENSUS"):
+            guard = features.load_part("majority_guard")(self._engine, store_url, name=self._name)
+            self._loops.start(guard.run())
+        self._gossip.publish(self._gossip_status)
+        self._loops.start(self._registrar.run())
+        self._loops.start(self._schedules.run())
+        self._loops.start(self._totals.run(settings.beat_s))
+        detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
+        self._loops.start(detector.run())
+        if settings.reload:
+            self._loops.start(reload.watch(settings.targets, self._files, self._on_reload))
+        _log.info(
+            "started: pid %d, %s, Redis %s",
+            os.getpid(),
+            pluralize(settings.processes, "child process"),
+            self._engine.address,
+        )
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Stop the worker when one of its loops fails, rather than go on without it."""
+        _log.critical("the parent failed", exc_info=error)
+        self._failed = True
+        self._shutdown.advance(ShutdownStage.STOPPING, "the parent failed")
+
+    async def _close(self) -> int:
+        away = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
+        await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
+        await self._loops.close()
+        await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
+        if not away:
+            await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
+        await self._health.close()
+        await self._schedules.flush()
+        await self._registrar.unregister()
+        if self._listeners is not None:
+            await self._listeners.leave()
+        await self._heartbeat.leave()
+        failed = self._child_pool.failure and not self._child_pool.ever_served
+        code = 1 if failed or self._failed or self._shutdown.stage is ShutdownStage.KILLED else 0
+        done = self._child_pool.totals()
+        _log.info("ended: %d succeeded, %d failed", done.succeeded, done.failed)
+        return code
+
+    # -- events --------------------------------------------------------------------------------
+
+    def _enter_stage(self, stage: ShutdownStage) -> None:
+        match stage:
+            case ShutdownStage.DRAINING:
+                self._child_pool.drain()
+                self._heartbeat.beat_now()
+            case ShutdownStage.STOPPING:
+                self._child_pool.stop()
+            case ShutdownStage.KILLED:
+                self._child_pool.kill()
+        self._on_change()
+
+    def _end_burst(self) -> None:
+        """Drain, unless the tasks of a dead worker are about to become ready again.
+
+        If no other worker is alive, expired leases are taken back only one lease after the start.
+        """
+        settings = self._settings
+        is_new = clock.now_ms() - self._started_ms < 3 * settings.lease_ms
+        if is_new and self._heartbeat.has_expired_leases:
+            self._heartbeat.beat_now()
+            asyncio.get_running_loop().call_later(
+                settings.beat_s, lambda: self._burst.restart(self._child_pool.children)
+            )
+        else:
+            self._shutdown.advance(ShutdownStage.DRAINING, "nothing left to do")
+
+    def _on_spawner_exit(self) -> None:
+        self._shutdown.advance(ShutdownStage.DRAINING, "the spawner that started it has died")
+
+    def _on_change(self) -> None:
+        """Children have started or exited, or the worker shuts down."""
+        pool = self._child_pool
+        if self._shutdown.stage is ShutdownStage.RUNNING and not pool.ever_served and pool.failure:
+            if not self._settings.reload:
+                self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
+            return
+        if self._shutdown.stage is not ShutdownStage.RUNNING and not pool.children:
+            self._ended.set()
+        elif self._settings.burst:
+            self._burst.restart(pool.children)
+
+    def _on_message(self, child: ChildProcess, message: Message) -> None:
+        match message.get("event"):
+            case "ready":
+                self._log_agents(child)
+                self._watch_listeners(child, message)
+                if message["example"] not in ("", self._example):
+                    self._example = message["example"]
+                    _log.info("Try: %s", self._example)
+                both = zip(message["agents"], message["profiles"], strict=True)
+                self._registrar.update(agent | profile for agent, profile in both)
+                self._schedules.update(message["schedules"], message["agents"])
+                self._heartbeat.beat_now()
+                if self._settings.burst:
+                    self._burst.restart(self._child_pool.children)
+            case "pong":
+                names = [agent["name"] for agent in child.agents]
+                self._reply(message["id"], {"child": child.index, "agents": names})
+            case "broken":
+                _log.error("child %d: %s", child.index, message["message"])
+            case "shutdown":
+                self._shutdown.advance(ShutdownStage.DRAINING, "requested through RQ")
+            case "idle":
+                self._burst.on_idle(
+                    child, message["round"], message["started"], self._child_pool.children
+                )
+
+    def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
+        shards = range(self._engine.shards)
+        if self._listeners is None:
+            if not ready["groups"]:
+                return
+            heartbeat: type[ListenerHeartbeat] = features.load_part("listener_heartbeat")
+            self._listeners = heartbeat(
+                self._engine, worker=self._name, child_pool=self._child_pool
+            )
+            for shard in shards:
+                self._loops.start(self._listeners.renew(shard))
+        self._listeners.add_child(child, ready)
+        for shard in shards if ready["groups"] else ():
+            self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
+
+    def _log_agents(self, child: ChildProcess) -> None:
+        tasks = [task for agent in child.agents for task in agent["tasks"]]
+        names = ", ".join(agent["name"] for agent in child.agents)
+        _log.info(
+            "child %d (pid %d) serves: %s (%s) from %s",
+            child.index,
+            child.pid,
+            names,
+            pluralize(len(tasks), "task"),
+            ", ".join(child.queues),
+        )
+
+    def _handle(self, message: Message) -> None:
+        """Carry out a command that came through Redis."""
+        match message.get("do"):
+            case "cancel":
+                self._cancel(str(message.get("member")), str(message.get("reason", "cancelled")))
+            case "drain":
+                self._shutdown.advance(ShutdownStage.DRAINING, "requested through Redis")
+            case "stop":
+                self._shutdown.advance(ShutdownStage.STOPPING, "requested through Redis")
+            case "dump":
+                self._child_pool.dump()
+            case "ping":
+                self._ping_children(str(message.get("id")))
+
+    def _cancel(self, member: str, reason: str) -> None:
+        for child in self._child_pool.children:
+            for claim in child.claims():
+                if claim.member == member:
+                    child.cancel(claim, reason)
+
+    async def _on_reload(self, changed: list[str]) -> None:
+        shown = ", ".join(os.path.basename(name) for name in changed[:3])  # noqa: PTH119 - plain text
+        _log.info("reload: %s%s changed", shown, " and others" if len(changed) > 3 else "")  # noqa: PLR2004
+        await self._child_pool.replace_all()
+
+    def _ping_children(self, ping_id: str) -> None:
+        """Pass a ping on to the children, and reply to whom it was passed on."""
+        serving = [
+            child for child in self._child_pool.children if child.phase is ChildPhase.SERVING
+        ]
+        for child in serving:
+            child.send({"do": "ping", "id": ping_id})
+        self._reply(ping_id, {"children": [child.index for child in serving]})
+
+    def _reply(self, ping_id: str, facts: dict[str, Any]) -> None:
+        self._run_in_background(reply_to_command(ping_id, {"worker": self._name, **facts}))
+
+    def _record_stall(self, child: ChildProcess, age_s: float) -> None:
+        detail = f"child {child.index} pid {child.pid} for {format_duration(age_s * 1000)}"
+        self._run_in_background(add_event(0, self._name, "worker-stalled", detail))
+
+    def _run_in_background(self, call: Call[Any]) -> None:
+        self._background.start(self._child_pool.call_until_answered(call))
+
+    # -- status --------------------------------------------------------------------------------
+
+    def _state(self) -> str:
+        if self._shutdown.stage is not ShutdownStage.RUNNING:
+            return "draining"
+        if any(child.stalled for child in self._child_pool.children):
+            return "stalled"
+        return "running"
+
+    def _info(self) -> dict[str, Any]:
+        """The worker's entry in the registry. It stays the same while the worker is idle."""
+        done = self._child_pool.totals()
+        settings = self._settings
+        serving = [child for child in self._child_pool.children if child.agents]
+        return {
+            "worker": self._name,
+            "host": self._host,
+            "pid": os.getpid(),
+            "state": self._state(),
+            "zone": settings.zone,
+            "incarnation": self._heartbeat.incarnation,
+            "lost": self._heartbeat.lost,
+            "beat_ms": settings.beat_ms,
+            "lease_ms": settings.lease_ms,
+            "labels": settings.labels,
+            "version": coordq.__version__,
+            "started_ms": self._started_ms,
+            **self._gossip.info,
+            "concurrency": settings.concurrency,
+            "slots": settings.concurrency * settings.processes,
+            "processes": settings.processes,
+            "queues": serving[-1].queues if serving else [name for name, _ in settings.queues],
+            "agents": serving[-1].agents if serving else [],
+            "code_version": serving[-1].code_version if serving else "",
+            "running": self._child_pool.running(),
+            "succeeded": done.succeeded,
+            "failed": done.failed,
+            "held_ms": done.held_ms,
+            "worked_ms": done.worked_ms,
+            "waits": trimmed(done.waits),
+            "runs": trimmed(done.runs),
+            "by_agent": agent_counters.to_json(done.by_agent),
+            "children": [child.status() for child in self._child_pool.children],
+        }
+
+    def _gossip_status(self) -> GossipStatus:
+        settings, pool = self._settings, self._child_pool
+        agents = [agent for child in pool.children for agent in child.agents]
+        return GossipStatus(
+            cut_off=self._heartbeat.silent_s() > CUT_OFF_BEATS * settings.beat_s,
+            load=pool.running() / (settings.concurrency * settings.processes),
+            capabilities=[name for agent in agents for name in agent["capabilities"]],
+        )
+
+    def _health_status(self) -> dict[str, Any]:
+        """The answer to health checks."""
+        silent_s = self._heartbeat.silent_s()
+        children = self._child_pool.children
+        alive = sum(child.alive for child in children)
+        serving = sum(child.phase is ChildPhase.SERVING for child in children)
+        stalled = sum(child.stalled for child in children)
+        running = self._shutdown.stage is ShutdownStage.RUNNING
+        healthy = silent_s <= self._settings.lease_s and not stalled
+        healthy = healthy and (alive >= self._settings.processes or not running)
+        return {
+            "healthy": healthy,
+            "ready": healthy and running and serving > 0,
+            "worker": self._name,
+            "state": self._state(),
+            "redis_silent_s": round(silent_s, 3),
+            "children": [child.status() for child in children],
+        }
+
+
+def run_worker(settings: WorkerSettings) -> int:
+    """Run a worker until it is told to stop; returns the process's exit code.
+
+    0: it ended in good order. 1: its targets cannot be loaded, or it had to be killed.
+    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
+    (RedisUnreachable, ...).
+    Must be called from the main thread: it handles the signals TERM, INT, QUIT and USR1.
+    """
+    settings.check()
+    if settings.rq is not None:
+        features.load_part("check_rq_settings")(settings)
+    name = unique_name(settings.name, default="worker")
+    logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
+    return run_main(Worker(settings, name=name).run())

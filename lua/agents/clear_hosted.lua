@@ -1,0 +1,20 @@
+--[[
+agents/clear_hosted: removes all agents of a worker; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name
+
+Returns  {name, ...} of the agents that no other worker hosts; they stay known, and are offline
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+-- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local left = {}
+for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARGV[1])) do
+  if remove_host(ARGV[1], name) then left[#left + 1] = name end
+end
+return left

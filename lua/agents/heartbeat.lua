@@ -1,0 +1,28 @@
+--[[
+agents/heartbeat: renews the registration of an agent outside workers; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the agent
+ARGV[2]  load      0 idle to 1 busy, as text; "" when unknown
+
+Returns  how long it counts as online from now on, ms; 0: no such agent is known, register it; -1: workers host it,
+         and their heartbeats count
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+local name = ARGV[1]
+-- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local agent = load_agent(name)
+if not agent then return 0 end
+if agent.kind == 'w' then return -1 end
+local known = redis.call('HGET', KEYS[1] .. 'external-agents', name)
+local ttl_ms = tonumber(known and string.match(known, '^%d+ (%d+)') or cjson.decode(agent.profile).ttl_ms or 30000)
+local was_online = is_external(name)
+redis.call('HSET', KEYS[1] .. 'external-agents', name,
+  string.format('%.0f', now + ttl_ms) .. ' ' .. string.format('%.0f', ttl_ms) .. ' ' .. ARGV[2])
+if not was_online then note_online(name, 'again, outside workers') end
+return ttl_ms

@@ -1,0 +1,44 @@
+--[[
+agents/register: registers an agent outside workers, or updates its profile; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the agent
+ARGV[2]  profile   JSON on one line
+ARGV[3]  ttl_ms    how long it counts as online without a heartbeat, see agents/heartbeat
+ARGV[4]  load      0 idle to 1 busy, as text; "" when unknown
+ARGV[5]  expected  the version it must have, 0: it must be new; "" any
+
+Returns  {verdict, number}
+         ok        number: its version
+         conflict  number: its version, which is not the expected one, 0 for none; nothing was changed
+         hosted    number: so many workers host it, and describe it; nothing was changed
+         full      the registry is full; nothing was changed
+
+Called again with the same profile it returns ok, whatever is expected, because that may be a repeated call.
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+local name, profile, expected = ARGV[1], ARGV[2], ARGV[5]
+redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
+local hosts = count_hosts(name)
+if hosts > 0 then return { 'hosted', hosts } end
+local agent = load_agent(name)
+local same = agent and agent.profile == profile and agent.kind == 'o'
+if expected ~= '' and not same and tonumber(expected) ~= (agent and agent.version or 0) then
+  return { 'conflict', agent and agent.version or 0 }
+end
+if not has_room_for({ name }) then return { 'full', 0 } end
+local was_online, known = is_external(name), agent ~= nil
+redis.call('HSET', KEYS[1] .. 'external-agents', name,
+  string.format('%.0f', now + tonumber(ARGV[3])) .. ' ' .. ARGV[3] .. ' ' .. ARGV[4])
+if not same then
+  agent = agent or new_agent(name)
+  agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'o'
+  write_agent(name, agent)
+  if known then add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by itself') end
+end
+if not was_online then note_online(name, (known and 'again, ' or '') .. 'outside workers') end
+return { 'ok', agent.version }

@@ -1,0 +1,55 @@
+--[[
+agents/set_hosted: replaces the list of agents that a worker hosts; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name; it has sent a heartbeat before
+ARGV[2...]         its agents, each:
+         name      of the agent
+         profile   JSON on one line
+
+Returns  how many of them are new or have changed; -1 when the registry is full: nothing was changed
+
+When two workers describe an agent differently, the last call counts: this happens while a new version of the agent
+is rolled out.
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+local worker, names, mine = ARGV[1], {}, {}
+-- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+for i = 2, #ARGV, 2 do
+  names[#names + 1] = ARGV[i]
+  mine[ARGV[i]] = true
+end
+if not has_room_for(names) then return -1 end
+local changed = 0
+
+local function describe(name, profile)
+  local agent = load_agent(name)
+  if agent and agent.profile == profile and agent.kind == 'w' then return end
+  local known = agent ~= nil
+  agent = agent or new_agent(name)
+  agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'w'
+  write_agent(name, agent)
+  changed = changed + 1
+  if known then
+    add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by worker ' .. worker)
+  end
+end
+
+for i = 2, #ARGV, 2 do
+  local name = ARGV[i]
+  local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
+  describe(name, ARGV[i + 1])
+  redis.call('HDEL', KEYS[1] .. 'external-agents', name)
+  redis.call('ZADD', KEYS[1] .. 'agent-workers', 0, name .. ' ' .. worker)
+  redis.call('ZADD', KEYS[1] .. 'worker-agents', 0, worker .. ' ' .. name)
+  if not was_online then note_online(name, (known == 1 and 'again, ' or '') .. 'by worker ' .. worker) end
+end
+for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
+  if not mine[name] then remove_host(worker, name) end
+end
+return changed

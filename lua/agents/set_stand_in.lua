@@ -1,0 +1,28 @@
+--[[
+agents/set_stand_in: lets an agent stand in for another until that is back, or ends this; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      the agent that is replaced
+ARGV[2]  by        the agent that stands in; "" ends it
+ARGV[3]  who       who decides: one word
+
+Returns  ok         also when it was so before
+         unknown    the first is not known
+         nobody     the second is not known
+         circle     the first already stands in for the second, perhaps through others
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+local name, by, who = ARGV[1], ARGV[2], ARGV[3]
+-- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return 'unknown' end
+if by == '' then
+  end_stand_in(name, who .. ' ended it')
+  return 'ok'
+end
+if redis.call('HEXISTS', KEYS[1] .. 'agents', by) == 0 then return 'nobody' end
+return set_stand_in(name, by, who)

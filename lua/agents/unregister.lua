@@ -1,0 +1,49 @@
+--[[
+agents/unregister: marks an agent outside workers as offline, or deletes an offline agent; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the agent
+ARGV[2]  forget    1: delete it | 0: it is offline
+
+Returns  {verdict, number}
+         gone      number: 1 when something was changed, else 0
+         hosted    number: so many workers host it; nothing was changed
+         unknown   there is no such agent
+         an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus store
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+--- @include lib/election_mode
+local name = ARGV[1]
+-- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then
+  local is_in_store = ARGV[2] == '1' and redis.call('HEXISTS', KEYS[1] .. 'agent-overrides', name) == 1
+  return is_in_store and wrong_store_error('') or { 'unknown', 0 }
+end
+local hosts = count_hosts(name)
+if hosts > 0 then return { 'hosted', hosts } end
+local agent = ARGV[2] == '1' and load_agent(name)
+local refused = agent and agent.override ~= '{}' and wrong_store_error('')
+if refused then return refused end
+local left = redis.call('HDEL', KEYS[1] .. 'external-agents', name)
+if left == 1 then note_offline(name, 'it was unregistered') end
+if ARGV[2] == '0' then return { 'gone', left } end
+for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do remove_pair(worker, name) end
+redis.call('HDEL', KEYS[1] .. 'agents', name)
+redis.call('HDEL', KEYS[1] .. 'offline-agents', name)
+redis.call('HDEL', KEYS[1] .. 'agent-totals', name)
+redis.call('ZREM', KEYS[1] .. 'agent-totals:updated', name)
+end_stand_in(name, 'it is forgotten')
+local stand_ins = redis.call('HGETALL', KEYS[1] .. 'stand-ins')
+for i = 1, #stand_ins, 2 do
+  if string.match(stand_ins[i + 1], '^[^ ]*') == name then
+    end_stand_in(stand_ins[i], 'that agent is forgotten')
+  end
+end
+note_changed(name)
+add_leader_event('0', 'agent-left', name, 'it is forgotten')
+return { 'gone', 1 }

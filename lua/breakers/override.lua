@@ -1,0 +1,34 @@
+--[[
+breakers/override: forces a breaker open or closed, or resets it; shard 0 only.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  subject   what is called
+ARGV[2]  what      open or closed: it stays so, whatever calls do | reset: it is closed, with new counters, and
+                   follows its calls again
+ARGV[3]  who       the operator, on one line
+ARGV[4]  why       text on one line
+
+Returns  1 when something was changed, else 0
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/breaker
+local what = ARGV[2]
+local breaker = load_breaker(ARGV[1])
+local why = ARGV[4] ~= '' and ': ' .. ARGV[4] or ''
+local changed = 0
+if what == 'reset' then
+  changed = (breaker.forced or breaker.state ~= 'closed' or breaker.window_totals()[1] > 0) and 1 or 0
+  redis.call('HDEL', breaker.key(), 'forced', 'who')
+  breaker.forced = nil
+  if changed == 1 then breaker.change_state('closed', 'reset by ' .. ARGV[3] .. why) end
+elseif breaker.forced ~= what then
+  changed = 1
+  breaker.forced = what
+  breaker.set_fields('forced', what, 'who', ARGV[3])
+  breaker.change_state(what, 'forced by ' .. ARGV[3] .. why)
+end
+if breaker.known or changed == 1 then breaker.touch() end
+return changed

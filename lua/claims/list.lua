@@ -1,0 +1,22 @@
+--[[
+claims/list: returns which agents outside workers hold the claims of one page of leases.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  cursor    0, or what the last call returned
+
+Returns  {cursor, {member, claimant, ...}}
+         cursor    0 after the last page
+         member    "id|fence" of a lease that has not expired; it may be in several pages
+]]
+--- @include lib/clock
+--- @include lib/claim_holder
+local page, found = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[1], 'COUNT', 500), {}
+for i = 1, #page[2], 2 do
+  local holder, is_worker = holder_of(page[2][i])
+  if holder and not is_worker and tonumber(page[2][i + 1]) > now then
+    found[#found + 1] = page[2][i]
+    found[#found + 1] = holder
+  end
+end
+return { page[1], found }

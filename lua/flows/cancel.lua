@@ -1,0 +1,49 @@
+--[[
+flows/cancel: cancels all tasks of a flow, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  flow      its id
+ARGV[2]  offset    how many of its tasks have been looked at, 0 in the first call
+ARGV[3]  limit     how many to look at, 1 to 1000
+ARGV[4]  reason    why, for their records
+
+Returns  {"more", offset}  the call should be repeated with that offset
+         {"done", left}    all have been looked at; so many still run, until their workers stop them
+         {"ended", state}  it had ended already: nothing was changed
+         {"missing"}
+
+From the first call on nothing is added to the flow, and it will end as cancelled, unless its callbacks have started.
+Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
+due member f<flow> continues.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/cancel
+local CALLER_MS = 1000
+local flow, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local key = KEYS[1] .. 'flow:' .. flow
+-- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local facts = redis.call('HMGET', key, 'state', 'cancel', 'name')
+local state = facts[1]
+if not state then return { 'missing' } end
+if state ~= 'running' and state ~= 'building' and not (facts[2] and offset > 0) then
+  return { 'ended', state }
+end
+if not facts[2] then
+  redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
+end
+local more = get_flows().cancel_page(flow, offset, limit, ARGV[4], CALLER_MS)
+flush_changes()
+if more then return { 'more', offset + limit } end
+local left = tonumber(redis.call('HGET', key, 'left') or 0) or 0
+if left == 0 then get_flows().end_flow(flow) end
+write_events()
+return { 'done', left }

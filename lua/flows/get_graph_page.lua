@@ -1,0 +1,37 @@
+--[[
+flows/get_graph_page: returns a page of a flow's graph, with the states of its tasks.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  flow      its id
+ARGV[2]  page      number of the page, from 0
+
+Returns  {pages, graph, status, spec, outcome, ...}
+         pages     how many there are; {0} when there is no such flow, {pages} after the last
+         graph     JSON, as given to flows/stage_page
+         status, spec, outcome   of each of its steps, in order: the first two lines of the record, and the
+                   last one unless it is a result; all "" when the record is gone; none when the graph cannot be read
+]]
+--- @include lib/record
+local key = KEYS[1] .. 'flow:' .. ARGV[1] .. ':graph'
+local reply = { redis.call('LLEN', key) }
+local graph = redis.call('LINDEX', key, ARGV[2])
+if not graph then return reply end
+reply[2] = graph
+local keys = {}
+local readable = pcall(function()
+  for i, step in ipairs(cjson.decode(graph).nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
+end)
+if not readable then return reply end
+for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
+  local status, spec, outcome = '', '', ''
+  if text then
+    status, spec = string.match(text, '^([^\n]*)\n?([^\n]*)')
+    local task = parse_record(text)
+    if task and task.state ~= 's' then outcome = string.sub(text, args_end(task) + 2) end
+  end
+  reply[#reply + 1] = status
+  reply[#reply + 1] = spec
+  reply[#reply + 1] = outcome
+end
+return reply

@@ -1,0 +1,22 @@
+--[[
+flows/list: returns the flows of the shard, newest first, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  offset    flows to skip
+ARGV[2]  limit     flows to look at, 1 to 500
+
+Returns  {looked_at, id, {field, value, ...}, ...}  without deleted ones; looked_at 0: the end
+]]
+--- @include lib/flow_counters
+local first = tonumber(ARGV[1])
+local ids = redis.call('ZREVRANGE', KEYS[1] .. 'flows', first, first + tonumber(ARGV[2]) - 1)
+local reply = { #ids }
+for _, id in ipairs(ids) do
+  local fields = flow_fields_of(id)
+  if #fields > 0 then
+    reply[#reply + 1] = id
+    reply[#reply + 1] = fields
+  end
+end
+return reply

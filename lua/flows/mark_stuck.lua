@@ -1,0 +1,30 @@
+--[[
+flows/mark_stuck: stores why a flow is stuck, and writes an event about it once.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead
+ARGV[2]  flow      its id
+ARGV[3]  moved     when it last changed, as the caller read it: its score in flows:open
+ARGV[4]  sign      identifies this reason
+ARGV[5]  words     the reason for people, on one line
+
+Returns  1 an event "flow-stuck" was written; 0 it was written before, or the flow has changed
+
+The field stuck of the flow is "<moved> <sign> <words>". It counts until the flow changes.
+]]
+--- @include lib/epoch
+--- @include lib/event
+--- @include lib/leader_event
+-- first, as Redis allows it at maxmemory: a full Redis may be the reason
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local moved = redis.call('ZSCORE', KEYS[1] .. 'flows:open', ARGV[2])
+if not moved or tonumber(moved) ~= tonumber(ARGV[3]) then return 0 end
+local key, prefix = KEYS[1] .. 'flow:' .. ARGV[2], ARGV[3] .. ' ' .. ARGV[4] .. ' '
+local reported = redis.call('HGET', key, 'stuck')
+if reported and string.sub(reported, 1, #prefix) == prefix then return 0 end
+redis.call('HSET', key, 'stuck', prefix .. ARGV[5])
+add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'flow-stuck', ARGV[2], ARGV[5])
+return 1

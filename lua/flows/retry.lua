@@ -1,0 +1,43 @@
+--[[
+flows/retry: runs the tasks of a flow again that did not succeed, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  flow      its id
+ARGV[2]  nonce     new for each retry, the same for all its calls
+ARGV[3]  limit     how many tasks to look at, 1 to 1000
+
+Returns  {"more"}    the call should be repeated
+         {"done", n} the flow is running again; so many tasks have not ended
+         {"state", state}  it has not ended, or has succeeded, or runs again by another retry: nothing was changed
+         {"missing"}
+
+lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
+member r<flow> does, CALLER_MS after the last call.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+local CALLER_MS = 5000
+local flow, nonce, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local key = KEYS[1] .. 'flow:' .. flow
+
+local retry = get_flows().retry(flow)
+local state, retried, at, is_partial = unpack(redis.call('HMGET', key, 'state', 'retried', 'at', 'partial'))
+if not state then return { 'missing' } end
+if (state == 'failed' or state == 'cancelled' or state == 'retrying' and is_partial) and retried ~= nonce then
+  retry.begin(nonce)
+elseif not at or is_partial then
+  if retried ~= nonce then return { 'state', state } end
+  return { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }
+elseif retried ~= nonce then
+  redis.call('HSET', key, 'retried', nonce)
+end
+local more = retry.next_page(limit)
+if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, 'r' .. flow) end
+flush_changes()
+return more and { 'more' } or { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }

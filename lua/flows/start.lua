@@ -1,0 +1,20 @@
+--[[
+flows/start: starts a flow whose pages are complete: tasks that wait for nothing become ready.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  flow      its id
+ARGV[2]  name      for people
+ARGV[3]  total     how many steps it has
+ARGV[4]  ttl_s     how long it is kept after its end
+ARGV[5]  mailbox   "" or who is told of its end: "<id>\n<JSON: id, name, state>"
+ARGV[6]  about     JSON: description, labels, milestones
+ARGV[7]  force     "!" also while the fleet is read-only, else ""
+
+Returns  "ok"      also when an earlier call did it
+         "missing" there is no such flow; it may have been deleted
+         "gap"     it does not have that many steps
+         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+]]
+--- @include lib/start_flow
+return start_flow(nil, ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7])

@@ -1,0 +1,33 @@
+--[[
+limits/pause: pauses a limit, or one key of it, so that no task that counts against it starts.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  slot      "<limit>" or "<limit>:<key>"; there need not be such a limit
+ARGV[2]  ms        from now; 0 ends the pause; -1 for no end
+
+Returns  how long it is paused now, in milliseconds; -1 for no end
+
+Running tasks continue. A longer pause is not shortened, except by 0. Waiting tasks are ready again when it is over; if
+it was ended by 0, those of other keys need limits/release_waiting.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+local slot, ms = ARGV[1], tonumber(ARGV[2])
+-- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'pauses')
+if ms == 0 then
+  get_limits().resume(slot)
+else
+  get_limits().pause(slot, ms < 0 and get_limits().FOR_EVER or now + ms)
+end
+write_counters()
+write_events()
+local until_ms = tonumber(redis.call('ZSCORE', KEYS[1] .. 'pauses', slot) or 0)
+if until_ms >= get_limits().FOR_EVER then return -1 end
+return math.max(0, until_ms - now)

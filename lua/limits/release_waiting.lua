@@ -1,0 +1,27 @@
+--[[
+limits/release_waiting: starts tasks that a changed limit no longer holds back, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      the limit
+ARGV[2]  cursor    0 to begin, then what the last call returned
+
+Returns  the next cursor; "0" when all have been looked at
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+local name = ARGV[1]
+-- first, as Redis allows it at maxmemory: a full Redis must be able to drain
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local page = redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', ARGV[2], 'COUNT', 100)
+for _, slot in ipairs(page[2]) do
+  if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then get_limits().wake(slot) end
+end
+write_counters()
+write_events()
+return page[1]

@@ -1,0 +1,14 @@
+--[[
+limits/set: sets or deletes a limit; limits/release_waiting then checks the tasks that wait for it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      the limit
+ARGV[2]  text      its definition, see lib/limit_state; "" deletes it
+
+Returns  1 when there was one of that name before, else 0
+]]
+-- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'limits')
+if ARGV[2] == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARGV[1]) end
+return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARGV[1], ARGV[2])

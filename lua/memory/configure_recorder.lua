@@ -1,0 +1,23 @@
+--[[
+memory/configure_recorder: sets or deletes a rule for events, or the head start of better agents; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  field     "rule:<name>" | "head-start"
+ARGV[2]  value     JSON; "" deletes it
+
+Returns  1, or 0 when there are 100 rules already
+
+A field holds "<since_ms> <value>". A rule that is replaced keeps its time, so that no unread event is left out.
+]]
+--- @include lib/clock
+local RULES_MAX, key = 100, KEYS[1] .. 'recorder:settings'
+if ARGV[2] == '' then
+  redis.call('HDEL', key, ARGV[1])
+  return 1
+end
+local before = redis.call('HGET', key, ARGV[1])
+local rules = redis.call('HLEN', key) - redis.call('HEXISTS', key, 'head-start')
+if not before and ARGV[1] ~= 'head-start' and rules >= RULES_MAX then return 0 end
+redis.call('HSET', key, ARGV[1], (string.match(before or '', '^%d+ ') or string.format('%.0f ', now)) .. ARGV[2])
+return 1

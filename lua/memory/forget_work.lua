@@ -1,0 +1,36 @@
+--[[
+memory/forget_work: removes the summaries of a task, and leaves a tombstone for its outcome; shard 0 only.
+
+The tombstone hides the task's record from past work, and keeps a leader that is behind from storing the summary later.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  nonce     of this call
+ARGV[2]  id        of the task
+ARGV[3]  version   of the task at that outcome; later summaries stay | "" removes all, and leaves no tombstone
+
+Returns  1 if a summary was removed or the tombstone is new, else 0
+]]
+--- @include lib/clock
+--- @include lib/memory
+local TOMBSTONES_MAX = 10000
+local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
+local tombstones = KEYS[1] .. 'task-summaries:forgotten'
+local nonce, id, version = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local found = memory.earlier_result(nonce)
+if found then return found end
+
+redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX) -- first, as Redis allows it at maxmemory
+found = version and redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARGV[3]) or 0
+local stored = redis.call('HGETALL', summaries) -- at most 2,000
+for at = 1, #stored, 2 do
+  local field, text = stored[at], stored[at + 1]
+  if string.match(text, '^%d+ %["(%w+)"') == id
+    and (not version or tonumber(string.match(text, '(%d+)%]$') or 0) <= version) then
+    redis.call('HDEL', summaries, field)
+    redis.call('ZREM', summary_times, field)
+    found = 1
+  end
+end
+memory.keep_result(nonce, found)
+return found

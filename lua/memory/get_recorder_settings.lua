@@ -1,0 +1,12 @@
+--[[
+memory/get_recorder_settings: reads what the leader records of events, and how far it has come; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  {{field, value, ...}, {shard, position, ...}, has_entries, now_ms}
+         field, value  see memory/configure_recorder
+         has_entries   1 when memory holds an entry
+]]
+--- @include lib/clock
+return { redis.call('HGETALL', KEYS[1] .. 'recorder:settings'), redis.call('HGETALL', KEYS[1] .. 'recorder:cursors'),
+  redis.call('EXISTS', KEYS[1] .. 'memory:known'), now }

@@ -1,0 +1,74 @@
+--[[
+memory/record_work: stores the entries, runs and summaries of some events, and moves the cursor past them; shard 0 only.
+
+All is one step, and only from the position that the caller has read, so no event is recorded twice or left out.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  shard     whose events these are | "plans" for snapshots of plans
+ARGV[3]  after     the cursor as the caller has read it; "" if there was none
+ARGV[4]  upto      the position of the last of these events
+ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
+ARGV[6]  summaries lines of "<agent> <task> <event> <ms> <JSON>"; each replaces an older one
+                   of the same agent, task and event, unless memory/forget_work has left a tombstone for it
+ARGV[7...]         entries: for each the 13 arguments of memory/add
+
+Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/memory
+local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13
+local cursors = KEYS[1] .. 'recorder:cursors'
+local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
+local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
+local tombstones = KEYS[1] .. 'task-summaries:forgotten'
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+if (redis.call('HGET', cursors, ARGV[2]) or '') ~= ARGV[3] then return 'moved' end
+
+local function add_entry(ARGV)
+--- @include lib/memory_add
+end
+
+local entries, size = {}, 0
+for at = 7, #ARGV, ENTRY_ARGS do
+  entries[#entries + 1], size = { unpack(ARGV, at, at + ENTRY_ARGS - 1) }, size + #ARGV[at + 2]
+end
+if entries[1] then
+  if not memory.fits(size, #entries) then return 'full' end
+  local bytes = memory.total('bytes') + size
+  local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
+  if warm > tonumber(entries[1][11]) or bytes > tonumber(entries[1][12]) then return 'full' end
+end
+-- fails here if somebody else's data is in the way, and not half-way
+redis.call('HLEN', records)
+redis.call('ZCARD', times)
+redis.call('HLEN', summaries)
+redis.call('ZCARD', summary_times)
+redis.call('ZCARD', tombstones)
+
+-- Sets a field, and drops the oldest one beyond the limit.
+local function keep(hash, by_time, field, ms, text)
+  redis.call('HSET', hash, field, ms .. ' ' .. text)
+  redis.call('ZADD', by_time, ms, field)
+  if redis.call('ZCARD', by_time) > RECORDS_MAX then redis.call('HDEL', hash, redis.call('ZPOPMIN', by_time)[1]) end
+end
+
+local function is_forgotten(summary)
+  local id, version = string.match(summary, '^%["(%w+)".* (%d+)%]$')
+  return id and redis.call('ZSCORE', tombstones, id .. ' ' .. version)
+end
+
+for _, args in ipairs(entries) do add_entry(args) end
+for field, ms, outcomes in string.gmatch(ARGV[5], '(%S+ %S+) (%d+) ([sf]+)') do
+  local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ([sf]+)$') or ''
+  keep(records, times, field, ms, string.sub(before .. outcomes, -RUNS_KEPT))
+end
+for field, ms, text in string.gmatch(ARGV[6], '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
+  local before_ms = tonumber(redis.call('ZSCORE', summary_times, field) or 0) -- another shard may be ahead
+  if tonumber(ms) >= before_ms and not is_forgotten(text) then keep(summaries, summary_times, field, ms, text) end
+end
+redis.call('HSET', cursors, ARGV[2], ARGV[4])
+return 'ok'

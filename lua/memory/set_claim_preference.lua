@@ -1,0 +1,24 @@
+--[[
+memory/set_claim_preference: tells a shard for ten seconds which workers leave new tasks to which others.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  head_start_ms  for how long they leave them
+ARGV[3...]         at most 1000 workers, each:
+         worker    its name
+         better    see lib/claim_preference
+
+Returns  1
+]]
+--- @include lib/clock
+--- @include lib/epoch
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local key = KEYS[1] .. 'claim-preference'
+redis.call('UNLINK', key)
+if #ARGV > 2 then
+  redis.call('HSET', key, ' ', unpack(ARGV, 2))
+  redis.call('PEXPIRE', key, 10000)
+end
+return 1

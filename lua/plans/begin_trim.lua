@@ -1,0 +1,23 @@
+--[[
+plans/begin_trim: seals a plan's stream, and chooses the replica that makes the next snapshot.
+
+KEYS[1]  root       prefix of every key of the shard
+
+ARGV[1]  name       the plan
+ARGV[2]  id         its id
+ARGV[3]  base       the id of the snapshot that the caller has
+ARGV[4]  snapshot   the id of the new snapshot
+
+Returns  1: the caller makes it | 0: another replica does, or has done so
+
+The lease only saves work. When it has ended another replica starts too, and the first to finish wins.
+]]
+--- @include lib/plan
+--- @include lib/read_only
+if plan.id ~= ARGV[2] or (plan.snapshot or '') ~= ARGV[3] then return 0 end
+local left_ms = plan_number('trim_until') - now
+if plan.trimmer ~= ARGV[4] and left_ms > 0 and left_ms <= TRIM_LEASE_MS then return 0 end
+local refused = read_only_error()
+if refused then return refused end
+redis.call('HSET', plan_key, 'sealed', '1', 'trimmer', ARGV[4], 'trim_until', whole(now + TRIM_LEASE_MS))
+return 1

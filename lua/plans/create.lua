@@ -1,0 +1,29 @@
+--[[
+plans/create: creates a plan unless it exists.
+
+KEYS[1]  root       prefix of every key of the shard
+
+ARGV[1]  name       the plan
+ARGV[2]  id         the id of a new one; "" creates none
+ARGV[3]  trim_after edits after which it is trimmed, also for one that exists; 0 changes nothing
+ARGV[4]  window_ms  of a new one: concurrent writes further apart are not reported; 0 reports all
+
+Returns  {trim_after, window_ms}, as they are stored; 0 for the default
+
+A plan that was deleted is not created again with the same id.
+]]
+--- @include lib/plan
+--- @include lib/read_only
+if not plan.id then
+  if ARGV[2] == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARGV[2]) == 1 then return { 0, 0 } end
+  local refused = read_only_error()
+  if refused then return refused end
+  redis.call('ZADD', KEYS[1] .. 'plans', 0, ARGV[1])
+  plan.window = ARGV[4]
+  redis.call('HSET', plan_key, 'id', ARGV[2], 'created', whole(now), 'updated', whole(now), 'window', plan.window)
+end
+if ARGV[3] ~= '0' and ARGV[3] ~= plan.trim_after then
+  plan.trim_after = ARGV[3]
+  redis.call('HSET', plan_key, 'trim_after', plan.trim_after)
+end
+return { plan_number('trim_after'), plan_number('window') }

@@ -1,0 +1,22 @@
+--[[
+plans/stage_chunk: stores a part of a plan's next snapshot, which expires unless the trim is finished.
+
+KEYS[1]  root       prefix of every key of the shard
+
+ARGV[1]  name       the plan
+ARGV[2]  id         its id
+ARGV[3]  base       the id of the snapshot that the caller has
+ARGV[4]  snapshot   the id of the new snapshot
+ARGV[5]  number     of the chunk, from 0
+ARGV[6]  chunk      at most 256 KiB
+
+Returns  1 | 0: the plan was trimmed or deleted meanwhile
+]]
+--- @include lib/plan
+local STAGED_MS = 60000
+if plan.id ~= ARGV[2] or (plan.snapshot or '') ~= ARGV[3] then return 0 end
+local staged = KEYS[1] .. 'plan-snapshot:' .. ARGV[4]
+redis.call('HSET', staged, ARGV[5], ARGV[6])
+redis.call('PEXPIRE', staged, STAGED_MS)
+if plan.trimmer == ARGV[4] then redis.call('HSET', plan_key, 'trim_until', whole(now + TRIM_LEASE_MS)) end
+return 1

@@ -1,0 +1,147 @@
+--[[
+schedules/fire: enqueues the task for one due occurrence of a schedule, or skips it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     of the leader; "" for a caller that does not lead
+ARGV[2]  name      the schedule
+ARGV[3]  version   as the caller read it
+ARGV[4]  due_ms    the occurrence that is due, as the caller read it; "" by hand
+ARGV[5]  slot_ms   the occurrence to run: that one, or a later one when some were missed; 0 by hand
+ARGV[6]  next_ms   the occurrence after it, or inf; "" by hand
+ARGV[7]  words     the occurrence in words, for events
+ARGV[8]  missed    how many missed occurrences are skipped
+ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
+ARGV[10] policy    which missed occurrences run: skip | one | all
+ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see lib/create_tasks for reject-now
+ARGV[12...]        the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
+
+Returns  {"fired", id}       also when an earlier call did it
+         {"skipped", why}    nothing was enqueued, and the schedule continues with the next occurrence
+         {"waiting", id}     the occurrence stays due, because that run has not ended; only under the policy all
+         {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
+         {"changed"}         the schedule, or what is due, is not as the caller read it: nothing was changed; so
+                             no occurrence runs twice, whoever else leads or has led
+
+         an error DEPOSED <epoch>: a newer leader was seen; STOPPED <who and why>: the fleet is
+         read-only, see lib/read_only. Nothing was changed
+
+A run by hand ignores pauses and earlier runs.
+]]
+local requests_at, make_room = 11, nil
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/record
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/cancel
+--- @include lib/read_only
+--- @include lib/create_tasks
+local RUNS_MAX = 20
+local UNCHECKED_MAX_MS = 2000 -- a scheduler looks at a due schedule every second
+local epoch, name, words, missed = ARGV[1], ARGV[2], ARGV[7], tonumber(ARGV[8])
+local manual, id = ARGV[4] == '', ARGV[22]
+local key = KEYS[1] .. 'schedule:' .. name
+
+local function report(what, detail)
+  add_leader_event(epoch == '' and '0' or epoch, what, name, detail)
+end
+
+local function live_runs(runs)
+  local live = {}
+  for run in string.gmatch(runs, '%d+ (%w+) [^\n]*') do
+    local task = load_record(run)
+    if task and not string.find('sfc', task.state, 1, true) then live[#live + 1] = task end
+  end
+  return live
+end
+
+local function report_skipped(why)
+  redis.call('HSET', key, 'note', now .. ' ' .. words .. ': ' .. why)
+  report('schedule-skipped', words .. ': ' .. why)
+end
+
+-- Continues with the next occurrence.
+local function advance()
+  if manual then return end
+  redis.call('ZADD', KEYS[1] .. 'schedules', ARGV[6], name)
+  if missed == 0 then return end
+  redis.call('HINCRBY', key, 'missed', missed)
+  report_skipped(missed .. (id and ' before it' or ' with it') .. ' missed, because there was no leader')
+end
+
+local function skip(why)
+  redis.call('HINCRBY', key, 'skipped', 1)
+  advance()
+  report_skipped(why)
+  return { 'skipped', why }
+end
+
+local function record_run(runs)
+  local lines, amount = ARGV[5] .. ' ' .. id .. ' - ' .. now, 1
+  for line in string.gmatch(runs, '[^\n]+') do
+    if amount < RUNS_MAX then lines, amount = lines .. '\n' .. line, amount + 1 end
+  end
+  redis.call('HSET', key, 'runs', lines, 'last', manual and now or ARGV[5])
+  redis.call('HINCRBY', key, 'fired', 1)
+end
+
+local function cancel_all(tasks)
+  for _, task in ipairs(tasks) do cancel_task(task, 'the next run of schedule ' .. name .. ' is due') end
+  flush_changes()
+end
+
+-- Returns the time up to which occurrences count as missed: when a scheduler last came back after an absence.
+local function update_missed_until(slot)
+  local facts = redis.call('HMGET', key, 'checked', 'missed_until')
+  local was_absent = now - math.max(slot, tonumber(facts[1] or 0) or 0) > UNCHECKED_MAX_MS
+  local missed_until = was_absent and now or tonumber(facts[2] or 0) or 0
+  redis.call('HSET', key, 'checked', now, 'missed_until', missed_until)
+  return missed_until
+end
+
+-- Whether the occurrence waits for a run that has not ended. A missed one is never skipped. Besides, a run that was
+-- enqueued late gets as much time as it would have had, before it counts as overlapping.
+local function must_wait(runs, run)
+  local slot = tonumber(ARGV[5])
+  local was_missed = slot <= update_missed_until(slot)
+  if not run then return false end
+  if was_missed and ARGV[9] == 'skip' then return true end
+  local run_slot, enqueued = string.match(runs, '(%d+) ' .. run.id .. ' %S+ (%d+)')
+  return run_slot and run_slot ~= '0' and now - tonumber(enqueued) < slot - tonumber(run_slot)
+end
+
+local function fire(runs)
+  local live = (manual or ARGV[9] == 'queue') and {} or live_runs(runs)
+  if ARGV[10] == 'all' and not manual and must_wait(runs, live[1]) then return { 'waiting', live[1].id } end
+  if #live > 0 and ARGV[9] == 'skip' then return skip('run ' .. live[1].id .. ' has not ended') end
+  local reply = create_tasks()
+  if reply[2] == '-' then return queue_full_reply(ARGV[13]) end
+  if reply[1] == 'full' then
+    if manual then return reply end
+    return skip('queue ' .. ARGV[13] .. ' is full')
+  end
+  record_run(runs)
+  advance()
+  report('schedule-fired', words .. ' as ' .. id)
+  cancel_all(live)
+  return { 'fired', id }
+end
+
+local refused = stale_epoch_error(epoch)
+if refused then return refused end
+local stored = redis.call('HMGET', key, 'version', 'runs')
+local runs = stored[2] or ''
+if id and string.find(runs, ' ' .. id .. ' ', 1, true) then return { 'fired', id } end
+if stored[1] ~= ARGV[3] then return { 'changed' } end
+if not manual and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARGV[4] then return { 'changed' } end
+local blocked = read_only_error()
+if blocked then return blocked end
+if id then return fire(runs) end
+advance()
+return { 'skipped', 'missed' }

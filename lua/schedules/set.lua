@@ -1,0 +1,40 @@
+--[[
+schedules/set: creates or changes a schedule, if it has not changed since the caller read it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      the schedule
+ARGV[2]  seen      the version that is replaced; 0: there is none
+ARGV[3]  what      its definition: JSON, see coordq/work/schedules/model.py
+ARGV[4]  anchor    what intervals count from: milliseconds since 1970
+ARGV[5]  next      the first occurrence, milliseconds since 1970, or inf: none, because it is paused or over
+ARGV[6]  paused    1 or 0
+ARGV[7]  seen_next the next occurrence as the caller read it, or inf
+ARGV[8]  kept      "<now_ms> <occurrence_ms> ...": those that are due and have not fired; "" for none
+
+Returns  {"ok", version}       also when an earlier call did it
+         {"changed", version}  somebody has changed or fired it; 0: it was deleted. Nothing was changed
+
+ZSET schedules ranks names by their next occurrence. HASH schedule:<name>: version, what, anchor, paused, added, kept;
+checked, missed_until (see schedules/fire);
+fired, skipped, missed (how often); last (occurrence), note (why one was skipped last), runs (the last ones, a line
+each, see lib/finalize_task). A new definition keeps the history.
+]]
+--- @include lib/clock
+local name, seen = ARGV[1], tonumber(ARGV[2])
+local key = KEYS[1] .. 'schedule:' .. name
+local facts = redis.call('HMGET', key, 'version', 'what', 'anchor', 'paused')
+local version = tonumber(facts[1] or 0) or 0
+if version ~= seen then
+  local same = facts[2] == ARGV[3] and facts[3] == ARGV[4] and facts[4] == ARGV[6]
+  return { same and 'ok' or 'changed', version }
+end
+-- or an occurrence that has fired since would be due again
+if seen ~= 0 and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARGV[7] then return { 'changed', version } end
+-- versions are never reused, not even by a later schedule of the same name
+version = math.max(seen + 1, now_us)
+redis.call('ZADD', KEYS[1] .. 'schedules', ARGV[5], name)
+redis.call('HSET', key, 'version', string.format('%.0f', version), 'what', ARGV[3], 'anchor', ARGV[4],
+  'paused', ARGV[6], 'kept', ARGV[8])
+redis.call('HSETNX', key, 'added', now)
+return { 'ok', version }

@@ -1,0 +1,66 @@
+--[[
+sessions/append_turn: adds a turn of a participant to a session.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  session   its id
+ARGV[2]  nonce     new for each turn of the speaker; the same when the call is repeated after a lost reply, or a crash.
+                   Of "<position> <content>" only the position counts for a turn of a round, which comes only once
+ARGV[3]  speaker   their name
+ARGV[4]  to        "" for all others, or " <name> <name> "
+ARGV[5]  expects   the number that the last turn must have; -1 for any
+ARGV[6]  message   its id
+ARGV[7]  asker     "" | who asked the question that this answers, as in bus/reply; then no participant gets it
+ARGV[8]  request   id of the question
+ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply; "" for none
+ARGV[10] header    as of any message
+ARGV[11] body      JSON
+
+Returns  {verdict, detail, message}
+         "ok", its number, and its id (those of the first call, if it was repeated) |
+         "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of `to` does not |
+         "conflict", the last turn | "not-yours", whose turn it is | "full", "turns" or "bytes"
+]]
+--- @include lib/clock
+--- @include lib/group
+--- @include lib/session
+local speaker, to, asker = ARGV[3], ARGV[4], ARGV[7]
+local nonces_key = KEYS[1] .. 'bus:turn-nonces:' .. ARGV[1]
+local session = close_if_over(load_session(ARGV[1]))
+local in_round = session and session.order == 'round-robin' and asker == '' and to == ''
+local nonce = speaker .. ' ' .. (in_round and string.match(ARGV[2], '^[^ ]*') or ARGV[2])
+local previous = redis.call('HGET', nonces_key, nonce)
+if previous then
+  local turn, message = string.match(previous, '^(%d+) (.*)$')
+  local asks_again = message ~= ARGV[6] and redis.call('HGET', nonces_key, '?' .. message) == 'failed'
+  if not asks_again then return { 'ok', turn, message } end
+end
+
+local function refusal()
+  if not session then return 'unknown', '' end
+  if session.state ~= 'open' then return 'closed', session.why end
+  if not is_participant(session.id, speaker) then return 'stranger', '' end
+  for name in string.gmatch(to, '[^ ]+') do
+    if not is_participant(session.id, name) then return 'absent', name end
+  end
+  local expected = tonumber(ARGV[5])
+  if expected >= 0 and expected ~= session.turn then return 'conflict', tostring(session.turn) end
+  if in_round and session.next ~= speaker then return 'not-yours', session.next end
+  if session.turn >= session.turns then return 'full', 'turns' end
+  if session.bytes + #ARGV[10] + #ARGV[11] > session.most then return 'full', 'bytes' end
+end
+
+local function add_reply()
+  local REPLIES_MS, key = 60000, KEYS[1] .. 'bus:replies:' .. asker
+  redis.call('XADD', key, '*', 'a', ARGV[8], 'n', session.turn, 'w', 'last', 'f', speaker, 'b', ARGV[11],
+    'g', '@' .. speaker, 'd', ARGV[9])
+  redis.call('PEXPIRE', key, REPLIES_MS)
+  redis.call('HSET', nonces_key, '?' .. ARGV[8], 'answered')
+end
+
+local verdict, detail = refusal()
+if verdict then return { verdict, detail, '' } end
+add_turn(session, speaker, asker ~= '' and '-' or to == '' and '*' or to, ARGV[10], ARGV[11])
+redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])
+if asker ~= '' then add_reply() elseif to == '' then pass_turn(session, speaker) end
+return { 'ok', tostring(session.turn), ARGV[6] }

@@ -1,0 +1,43 @@
+--[[
+sessions/cleanup: closes sessions whose time is over, and deletes those that were closed long enough ago.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead
+ARGV[2]  limit     how many to look at, 1 to 500
+
+Returns  {closed, deleted, more}: how many of each, and 1 when there may be more
+]]
+-- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
+redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/group
+--- @include lib/session
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local due_key, closed, deleted = KEYS[1] .. 'bus:sessions:due', 0, 0
+
+local function delete_session(id)
+  for _, group in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:~' .. id)) do
+    remove_from_session(id, string.sub(group, 2))
+  end
+  redis.call('UNLINK', KEYS[1] .. 'bus:session:' .. id, KEYS[1] .. 'bus:participants:' .. id,
+    KEYS[1] .. 'bus:turn-nonces:' .. id,
+    KEYS[1] .. 'bus:channel-groups:~' .. id, KEYS[1] .. 'bus:s:n~' .. id)
+  redis.call('ZREM', KEYS[1] .. 'bus:sessions', id)
+  redis.call('ZREM', due_key, id)
+  deleted = deleted + 1
+end
+
+local due = redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARGV[2])
+for _, id in ipairs(due) do
+  local session = load_session(id)
+  if not session or session.state ~= 'open' then
+    delete_session(id)
+  else
+    close_session(session, session['until'] > 0 and now >= session['until'] and 'deadline' or 'idle')
+    closed = closed + 1
+  end
+end
+return { closed, deleted, #due == tonumber(ARGV[2]) and 1 or 0 }

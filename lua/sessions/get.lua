@@ -1,0 +1,34 @@
+--[[
+sessions/get: returns a session and a page of its turns.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  session   its id
+ARGV[2]  after     turns after this one; 0 for all
+ARGV[3]  limit     how many turns at most, 0 to 1,000
+
+Returns  {fields, participants, positions, turns}; false when there is no such session
+         fields    {name, value, ...} of HASH bus:session:<id>
+         participants  {name, "<state> <at> <nth> <role>", ...}
+         positions {name, turn, pending, ...}: the last turn that each was given, and how many are not settled
+         turns     {{id, {field, value, ...}}, ...}
+
+A session whose time is over is closed first.
+]]
+--- @include lib/clock
+--- @include lib/group
+--- @include lib/session
+close_if_over(load_session(ARGV[1]))
+local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARGV[1])
+if #fields == 0 then return false end
+local key, positions, turns = KEYS[1] .. 'bus:s:n~' .. ARGV[1], {}, {}
+local groups = redis.pcall('XINFO', 'GROUPS', key)
+for _, group in ipairs(groups.err and {} or groups) do
+  local facts = {}
+  for i = 1, #group, 2 do facts[group[i]] = group[i + 1] end
+  local at = #positions
+  positions[at + 1] = string.sub(facts.name, 2)
+  positions[at + 2], positions[at + 3] = string.match(facts['last-delivered-id'], '^%d+'), facts.pending
+end
+if tonumber(ARGV[3]) > 0 then turns = redis.call('XRANGE', key, '(' .. ARGV[2] .. '-0', '+', 'COUNT', ARGV[3]) end
+return { fields, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. ARGV[1]), positions, turns }

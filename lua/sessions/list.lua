@@ -1,0 +1,31 @@
+--[[
+sessions/list: returns the sessions of the shard, those that changed last first, a page a call.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      only the open ones of this participant; "" for all
+ARGV[2]  offset    how many to skip
+ARGV[3]  limit     1 to 500
+
+Returns  {{id, changed_ms, {field, value, ...}, participants}, ...}: participants: how many there are
+
+A session whose time is over is reported as closed, also if nobody has closed it yet.
+]]
+--- @include lib/clock
+local offset = tonumber(ARGV[2])
+local key = ARGV[1] == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARGV[1]
+local page, found = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARGV[3] - 1), {}
+for i, id in ipairs(page) do
+  local participants = 0
+  for _, text in ipairs(redis.call('HVALS', KEYS[1] .. 'bus:participants:' .. id)) do
+    if string.sub(text, 1, 1) == 'j' then participants = participants + 1 end
+  end
+  local fields = redis.pcall('HGETALL', KEYS[1] .. 'bus:session:' .. id)
+  local due = redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', id)
+  for at = 1, due and tonumber(due) <= now and #fields or 0, 2 do
+    if fields[at] == 'state' then fields[at + 1] = 'closed' end
+  end
+  found[i] = { id, redis.call('ZSCORE', KEYS[1] .. 'bus:sessions', id) or '0',
+    fields.err and {} or fields, participants }
+end
+return found

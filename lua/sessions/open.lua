@@ -1,0 +1,44 @@
+--[[
+sessions/open: opens a session with its first participants.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  session   its id
+ARGV[2]  by        who opens it, "" for nobody in particular
+ARGV[3]  about     its subject: JSON
+ARGV[4]  order     free | round-robin: each speaks in turn
+ARGV[5]  turns     how many there may be
+ARGV[6]  most      bytes that all turns may have
+ARGV[7]  people    how many may participate
+ARGV[8]  idle_ms   it is closed after so long without a turn
+ARGV[9]  ttl_ms    how long it is kept after that
+ARGV[10] until_ms  from now: it is closed then in any case; 0 for never
+ARGV[11...]        the participants, each: name, role ("" for none)
+
+Returns  {verdict, name}
+         "ok" | "nobody": `name` has no mailbox | "busy": `name` participates in a thousand sessions already |
+         "crowded": there are too many. If it is not ok, nothing was changed.
+
+Opening it again by the same id has no effect.
+]]
+--- @include lib/clock
+--- @include lib/group
+--- @include lib/session
+local id = ARGV[1]
+if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end
+if (#ARGV - 10) / 2 > tonumber(ARGV[7]) then return { 'crowded', '' } end
+for at = 11, #ARGV, 2 do
+  local refused = join_refusal(ARGV[at])
+  if refused then return { refused, ARGV[at] } end
+end
+local until_ms = tonumber(ARGV[10])
+redis.call('HSET', KEYS[1] .. 'bus:session:' .. id, 'state', 'open', 'by', ARGV[2], 'about', ARGV[3], 'order', ARGV[4],
+  'turns', ARGV[5], 'most', ARGV[6], 'people', ARGV[7], 'idle', ARGV[8], 'ttl', ARGV[9],
+  'until', until_ms > 0 and string.format('%.0f', now + until_ms) or '0',
+  'opened', string.format('%.0f', now), 'turn', 0, 'bytes', 0, 'next', ARGV[11] or '')
+local session = load_session(id)
+for at = 11, #ARGV, 2 do
+  add_participant(session, ARGV[at], ARGV[at + 1], 0)
+end
+touch_session(session)
+return { 'ok', '' }

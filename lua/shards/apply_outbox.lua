@@ -1,0 +1,132 @@
+--[[
+shards/apply_outbox: applies the entries of another shard's outbox, each once.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  source    the other shard
+ARGV[2...]         entries, as shards/read_outbox returned them there
+
+Returns  {applied, {problem, ...}}
+         applied   the number of the last of these entries
+         problem   text about an entry that failed; it is skipped
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+local PROBED_MS = 60000
+local handlers = {}
+
+local function has_ended(task) return string.find('sfc', task.state, 1, true) end
+local function is_waiting(task) return task and (task.state == 'w' or task.state == 'p') end
+
+-- Waits: see lib/remote_waits
+
+-- Returns a task, or the last of its alternatives that has taken over.
+local function load_current(id)
+  local task = load_record(id)
+  for _ = 1, 100 do
+    local other = task and task.state == 'f' and option(task, 'k')
+    other = other and load_record(other)
+    if not other or not string.find(other.flags, 'v', 1, true) then break end
+    task = other
+  end
+  return task
+end
+
+-- again: "1" when the edge should be there already.
+function handlers.watch(parent, child, policy, again)
+  local task, edge = load_current(parent), child .. 'a' .. policy .. '@' .. parent
+  if not task or has_ended(task) then
+    return send_to_shard(child, 'ended', parent, child, task and get_flows().ending_of(task) or 'c')
+  end
+  if again == '1' and redis.call('LPOS', KEYS[1] .. 'children:' .. task.id, edge) then return end
+  get_waits().add_child(task, edge)
+  if is_waiting(task) then get_waits().probe_sender('')(child, { task.id }) end
+end
+
+function handlers.unwatch(parent, child) get_waits().remove_edge(parent, child .. 'aw@' .. parent) end
+
+function handlers.ended(parent, child, ended)
+  local edge = get_waits().take_remote(parent, child)
+  if edge then get_flows().fire_remote(parent, ended, edge) end
+end
+
+-- behind: ids, each of which waits for the next; `child` waits for the first, and the search began at the last.
+function handlers.probe(child, behind, search)
+  local origin = string.sub(behind, -22)
+  if redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, 22)) == 0 then return end
+  if not is_waiting(load_record(child)) then return end
+  if not redis.call('SET', KEYS[1] .. 'probed:' .. search .. origin .. child, 1, 'NX', 'PX', PROBED_MS) then return end
+  local path = child == origin and { child }
+    or get_waits().find_path(child, { [origin] = true }, nil, get_waits().probe_sender(' ' .. behind, search))
+  local task = path and load_record(origin)
+  if not is_waiting(task) then return end
+  table.remove(path, 1)
+  for id in string.gmatch(behind, '%w+') do path[#path + 1] = id end
+  remove_from_backlog(task)
+  end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+end
+
+-- What a task of another shard needs or has spawned: see lib/retention and lib/spawn
+
+function handlers.keep(id, holder) get_retention().need({ id = holder, flags = 'd' }, id, false) end
+
+function handlers.forget(holder)
+  redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
+  get_retention().review(holder)
+end
+
+-- See lib/publish_deduplication. The review answers with `forget` if the task has ended meanwhile.
+function handlers.published(id, message_id)
+  get_retention().need(load_record(id) or { id = id, flags = 'd' }, message_id, false)
+  get_retention().review(id)
+end
+
+function handlers.spawning(parent) redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'running') end
+
+handlers['cancel-child'] = function(id, parent)
+  redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
+  get_retention().cancel_child({ id = parent }, id, cancel_task)
+end
+
+-- Limits: the others are in lib/shared_limits
+
+handlers['give-way'] = function(id, slot)
+  local task = load_record(id)
+  if not task or has_ended(task) then return end
+  if task.state ~= 'q' then return cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task') end
+  remove_from_backlog(task)
+  end_task(task, 'c', reason_json('gave-way', 'limit ' .. slot .. ' had no slot for it'), 'gave-way')
+end
+
+local function apply(text)
+  local entry = cjson.decode(text)
+  local kind = entry[2]
+  local handler = handlers[kind] or get_limits().shared().handlers[kind]
+  handler(unpack(entry, 3))
+  propagate_completions()
+end
+
+local numbers, problems, number = KEYS[1] .. 'outbox-numbers', {}, '0'
+-- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+redis.call('PERSIST', numbers)
+local last = tonumber(redis.call('HGET', numbers, ARGV[1]) or 0) or 0
+last = last < 2 * now_us and last or 0
+for at = 2, #ARGV do
+  number = string.match(ARGV[at], '%d+')
+  if tonumber(number) > last then
+    local fine, problem = pcall(apply, ARGV[at])
+    if not fine then
+      problem = type(problem) == 'table' and problem.err or tostring(problem)
+      problems[#problems + 1] = string.sub(ARGV[at], 1, 200) .. ': ' .. problem
+    end
+  end
+end
+if tonumber(number) > last then redis.call('HSET', numbers, ARGV[1], number) end
+flush_changes()
+return { number, problems }

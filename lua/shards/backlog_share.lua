@@ -1,0 +1,35 @@
+--[[
+shards/backlog_share: reads or changes how much of a queue's bounds this shard may fill.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  action    read | freeze (the share shrinks to what is used) | grant
+ARGV[2]  queue     its name
+ARGV[3]  version   freeze: above that of every shard; grant: that of the freeze
+ARGV[4]  tasks     the share to grant
+ARGV[5]  bytes     the share to grant
+
+Returns  {version, tasks, bytes, high, low, max_bytes}  what waits on this shard, and the bounds of the whole queue
+         {}        another caller has come between: nothing was changed
+
+A caller freezes all shards, and then grants them what is free. A later freeze makes its remaining grants void, so the
+shares never add up to more than the bounds. Shard 0 is frozen first and granted last; in between it refuses other
+callers for up to a second, so that they do not keep interrupting each other.
+]]
+--- @include lib/clock
+--- @include lib/queue
+--- @include lib/backlog_share
+local LOCK_MS = 1000
+local action, name, version = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local share, settings = get_share(name) or { version = 0, locked_until = 0 }, get_queue_settings(name)
+local tasks, bytes = backlog_of(name)
+tasks, bytes = math.max(0, tasks), math.max(0, bytes)
+if action == 'freeze' then
+  local is_locked = share.locked_until > now and share.locked_until <= now + LOCK_MS
+  if is_locked or version <= share.version then return {} end
+  set_share(name, version, tasks, bytes, string.sub(KEYS[1], -4) == '.0}:' and now + LOCK_MS or 0)
+elseif action == 'grant' then
+  if version ~= share.version then return {} end
+  set_share(name, version, ARGV[4], ARGV[5], 0)
+end
+return { share.version, tasks, bytes, settings.high, settings.low, settings.max_bytes }

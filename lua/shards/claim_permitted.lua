@@ -1,0 +1,65 @@
+--[[
+shards/claim_permitted: claims the tasks that shard 0 has permitted to start, and lets the others wait.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  claimant  as in tasks/claim
+ARGV[2]  nonce     as in tasks/claim
+ARGV[3]  lease_ms  as in tasks/claim
+ARGV[4...]         verdicts of shards/grant_permits; "<id> <ticket> wait -" when shard 0 did not answer
+
+Returns  as tasks/claim, without requests
+
+A permit is given back if its task has moved on, or may not start any more.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/grant_claims
+local shared = get_limits().shared()
+
+local function may_start(task)
+  return not get_queue_settings(task.queue).paused and redis.call('EXISTS', KEYS[1] .. 'read-only') == 0
+    and not get_admission().find_refusal(task)
+end
+
+-- Returns the task if it starts.
+local function apply(id, ticket, what, detail)
+  local task, entry, waited_for = shared.end_request(id, ticket)
+  if task and what == 'ok' and may_start(task) then
+    get_admission().charge(task)
+    shared.start(task, detail)
+    return task
+  end
+  -- after a crash a task keeps its slots, by the permit that an earlier call has used
+  local is_in_use = not task and get_limits().has_flag(load_record(id) or { flags = '-' }, 'h')
+  if (what == 'ok' or detail == '-') and not is_in_use then
+    send_to_shard(0, 'release', id, string.format('%.0f', ticket + 1))
+  end
+  if not task then return nil end
+  if what == 'ok' then
+    get_limits().push_by_age(task, entry)
+  elseif what == 'skipped' or what == 'gave-way' then
+    get_admission().cancel_waiting(task, detail, what)
+  else
+    shared.wait(task, entry, detail, waited_for)
+  end
+  return nil
+end
+
+local reply = find_previous_grant(ARGV[1], ARGV[2])
+if not reply then
+  -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+  redis.call('PERSIST', KEYS[1] .. 'lease')
+  local tasks = {}
+  for at = 4, #ARGV do tasks[#tasks + 1] = apply(string.match(ARGV[at], '^(%w+) (%d+) (%S+) (%S+)$')) end
+  reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+  flush_changes()
+end
+local next_due = get_limits().next_wake_ms
+return { reply, next_due and math.max(0, next_due - now) or -1, 0, redis.call('SCARD', KEYS[1] .. 'routes') }

@@ -1,0 +1,43 @@
+--[[
+shards/grant_permits: decides whether tasks of another shard may start, and charges their limits; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...]         requests, as tasks/claim or tasks/finish returned them; see lib/shared_limits
+
+Returns  {verdict, ...}  for shards/claim_permitted, each "<id> <ticket> <what>", where what is
+         "ok <flags>"      it may start, with these flags of lib/limit_state; also when an earlier call decided so
+         "wait <slot>"     that limit refuses it, and will invite it
+         "skipped <slot>", "gave-way <slot>"  the policy of that limit cancels it
+         "stale -"         a later request for this task has a permit
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/limit_admission
+local shared = get_limits().shared()
+
+local function decide(task)
+  local permit = shared.load_permit(task.id)
+  if permit and permit.ticket == task.ticket then return 'ok ' .. permit.flags end
+  if permit and tonumber(permit.ticket) > tonumber(task.ticket) then return 'stale -' end
+  if permit then shared.release_permit(permit) end -- its release is on the way
+  return get_admission().admit_remote(task)
+end
+
+-- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+promote() -- tasks that have waited come first
+local verdicts = {}
+for at = 1, #ARGV do
+  local task = shared.parse_request(ARGV[at])
+  verdicts[at] = task.id .. ' ' .. task.ticket .. ' ' .. decide(task)
+  shared.announce_wake_time(task)
+end
+flush_changes()
+return verdicts

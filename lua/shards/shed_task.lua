@@ -1,0 +1,26 @@
+--[[
+shards/shed_task: sheds one task of a full queue for a more urgent one, which may belong to another shard.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  queue     its name
+ARGV[2]  list      of the more urgent task, as in tasks/enqueue
+ARGV[3]  nonce     the same after a lost reply
+
+Returns  1, also when an earlier call did it; 0 when no task here is less urgent
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/ready_index
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/shed
+local REMEMBERED_MS, nonce_key = 60000, KEYS[1] .. 'shed-nonce:' .. ARGV[3]
+if redis.call('EXISTS', nonce_key) == 1 then return 1 end
+if not shed_less_urgent({ queue = ARGV[1], list = ARGV[2] }) then return 0 end
+redis.call('SET', nonce_key, 1, 'PX', REMEMBERED_MS)
+flush_changes()
+return 1

@@ -1,0 +1,25 @@
+--[[
+spawner/register: registers a running fleet spawner, which reserves the fleet's name.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  name      of the fleet
+ARGV[2]  instance  identifies the spawner; its info contains it
+ARGV[3]  former    an instance that is known to be dead, or ""
+ARGV[4]  ttl_ms    how long the registration lasts unless it is renewed
+ARGV[5]  info      JSON about its groups
+
+Returns  "" when the caller has the name, else the info of the spawner that has it
+]]
+--- @include lib/clock
+local key = KEYS[1] .. 'spawner:' .. ARGV[1]
+-- first, as Redis allows it at maxmemory: running fleets must be visible when Redis is full
+redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARGV[4]))
+local current = redis.call('GET', key)
+local function belongs_to(instance)
+  return instance ~= '' and string.find(current, '"' .. instance .. '"', 1, true)
+end
+if current and not belongs_to(ARGV[2]) and not belongs_to(ARGV[3]) then return current end
+redis.call('SET', key, ARGV[5], 'PX', ARGV[4])
+redis.call('ZADD', KEYS[1] .. 'spawners', now, ARGV[1])
+return ''

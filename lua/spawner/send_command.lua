@@ -1,0 +1,17 @@
+--[[
+spawner/send_command: sends a command to the spawner of a fleet.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  name      of the fleet
+ARGV[2]  command   JSON; with an id, by which the spawner recognises one that comes twice
+ARGV[3]  ttl_ms    how long the command is kept for the spawner
+
+Returns  1, or 0 when no spawner of this name runs
+]]
+if redis.call('EXISTS', KEYS[1] .. 'spawner:' .. ARGV[1]) == 0 then return 0 end
+local key = KEYS[1] .. 'inbox:fleet.' .. ARGV[1]
+redis.call('PERSIST', key) -- first, as Redis allows it at maxmemory: fleets can be controlled when Redis is full
+redis.call('RPUSH', key, ARGV[2])
+redis.call('PEXPIRE', key, ARGV[3])
+return 1

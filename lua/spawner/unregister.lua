@@ -1,0 +1,15 @@
+--[[
+spawner/unregister: removes a fleet spawner that has ended, and frees the fleet's name.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  name      of the fleet
+ARGV[2]  instance  of the spawner, as registered
+
+Returns  1 when the caller had the name, else 0
+]]
+local key = KEYS[1] .. 'spawner:' .. ARGV[1]
+local current = redis.call('GET', key)
+if not current or not string.find(current, '"' .. ARGV[2] .. '"', 1, true) then return 0 end
+redis.call('DEL', key, KEYS[1] .. 'inbox:fleet.' .. ARGV[1])
+return redis.call('ZREM', KEYS[1] .. 'spawners', ARGV[1])

@@ -1,0 +1,59 @@
+--[[
+supervisor/acquire_leadership: makes a supervisor the leader if there is none, or renews its lease; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the supervisor; no other process has it
+ARGV[2]  lease_ms  how long it leads unless it calls again
+ARGV[3]  floor     its epoch has to be higher than this: one less than the epoch it has, to keep that; else the
+                   highest it knows of, 0 for none
+ARGV[4]  settings  JSON: how it would lead
+ARGV[5]  info      JSON: where it runs, for lists
+
+Returns  {leads, name, epoch, left_ms, since_ms, settings}
+         leads     1: the caller is the leader, elected now or before; 0: the named one is
+         left_ms   how long its lease still lasts
+         since_ms  when it was elected, in milliseconds since 1970
+         an error WRONGSTORE <url>: that consensus store elects the leaders
+
+An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a failover lost the last one. A call
+that is repeated after a lost reply returns its own election. After a failover a renewal gives a new epoch (lib/epoch).
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/leader
+local name, lease_ms, floor = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+
+local function write_leader(epoch, since, settings)
+  redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. settings,
+    'PX', lease_ms)
+  return { 1, name, tonumber(epoch), lease_ms, tonumber(since), settings }
+end
+
+local function next_epoch(last)
+  local epoch = string.format('%.0f', math.max(last + 1, floor + 1, now_us))
+  redis.call('SET', KEYS[1] .. 'epoch', epoch)
+  return epoch
+end
+
+local invalid = invalid_epoch_error(ARGV[3])
+if invalid then return invalid end
+-- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+list_supervisor(name, lease_ms, ARGV[5])
+local refused = wrong_store_error('')
+if refused then return refused end
+local leader = get_leader()
+if leader and leader.name ~= name then
+  return { 0, leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
+    tonumber(leader.since), leader.settings }
+end
+local last = current_epoch()
+if leader and tonumber(leader.epoch) > floor and tonumber(leader.epoch) >= last then
+  return write_leader(leader.epoch, leader.since, ARGV[4])
+end
+local epoch = next_epoch(last)
+announce_leader(name, epoch)
+return write_leader(epoch, string.format('%.0f', now), ARGV[4])

@@ -1,0 +1,27 @@
+--[[
+supervisor/add_leader_events: writes events of the leader, such as "suspect" or "repaired".
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner
+ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[3...]         events, each:
+         kind      its name
+         subject   what it is about: a name without spaces and commas
+         detail    text on one line
+
+Returns  how many events were written; 0 when an earlier call with this nonce has
+]]
+--- @include lib/epoch
+--- @include lib/event
+--- @include lib/leader_event
+local REMEMBERED_MS = 60000
+-- first, as Redis allows it at maxmemory: events matter most when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARGV[2]
+if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
+local epoch = ARGV[1] ~= '' and ARGV[1] or '0'
+for i = 3, #ARGV, 3 do add_leader_event(epoch, ARGV[i], ARGV[i + 1], ARGV[i + 2]) end
+return (#ARGV - 2) / 3

@@ -1,0 +1,44 @@
+--[[
+supervisor/confirm_leader: tells a shard whom the consensus store has elected, and binds the shard to that store.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     of its election
+ARGV[2]  server    as supervisor/register_candidate returned it, at a time before the caller's lease ended
+ARGV[3]  id        of the store
+ARGV[4]  url       of the store, without a password
+ARGV[5]  lease_ms  for how long the caller counts as the leader unless it calls again
+ARGV[6]  name      of the supervisor
+ARGV[7]  on_minority  its setting, see supervisor/report_majority
+ARGV[8]  settings  JSON: how it leads; "" on shards other than 0, which do not name the leader
+
+Returns  1; an error DEPOSED when the epoch is too old or this is another server; WRONGSTORE for another store
+
+From here on the shard takes leaders' writes under this epoch only. `server` makes that independent of clocks: a call
+that was delayed past a failover is refused, even by a replica that has missed all later elections.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/leader
+--- @include lib/majority
+local epoch, name = ARGV[1], ARGV[6]
+-- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = invalid_epoch_error(epoch) or wrong_store_error(ARGV[3])
+if refused then return refused end
+local current = current_epoch()
+local is_known = tonumber(epoch) == binding_number('epoch')
+if tonumber(epoch) < (is_known and current or current + 1) or redis.call('GET', KEYS[1] .. 'epoch-server') ~= ARGV[2] then
+  return redis.error_reply(string.format('DEPOSED %.0f', current))
+end
+if not is_known then redis.call('HDEL', BINDING_KEY, 'copied') end
+redis.call('SET', KEYS[1] .. 'epoch', epoch)
+redis.call('HSET', BINDING_KEY, 'id', ARGV[3], 'url', ARGV[4], 'epoch', epoch, 'on-minority', ARGV[7])
+if ARGV[8] ~= '' then
+  local leader = get_leader()
+  local since = is_known and leader and leader.since or string.format('%.0f', now)
+  redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. ARGV[8], 'PX', ARGV[5])
+  if not is_known then announce_leader(name, epoch) end
+end
+note_majority(name, tonumber(ARGV[5]))
+return 1

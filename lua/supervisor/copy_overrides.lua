@@ -1,0 +1,35 @@
+--[[
+supervisor/copy_overrides: copies a page of the operators' overrides for agents from the store; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  copy      the version of the settings, as given to supervisor/copy_settings
+ARGV[2]  last      1: the copy is complete with this page | 0: more follow
+ARGV[3]  who       who last changed an override: one word
+ARGV[4...]         up to 100 agents, each:
+         name      of the agent
+         override  JSON on one line; {} for none
+
+Returns  1; 0 another copy was begun meanwhile, nothing was changed
+
+HASH agent-overrides keeps them also for agents that Redis does not know now, until these register.
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/agents
+--- @include lib/election_mode
+-- first, as Redis allows it at maxmemory: operators can act when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+if tonumber(ARGV[1]) ~= binding_number('copying') then return 0 end
+for i = 4, #ARGV, 2 do
+  local name, override, agent = ARGV[i], ARGV[i + 1], load_agent(ARGV[i])
+  if override == '{}' then
+    redis.call('HDEL', KEYS[1] .. 'agent-overrides', name)
+  else
+    redis.call('HSET', KEYS[1] .. 'agent-overrides', name, override)
+  end
+  if agent and agent.override ~= override then set_override(name, agent, override, ARGV[3]) end
+end
+if ARGV[2] == '1' then redis.call('HSET', BINDING_KEY, 'copied', ARGV[1]) end
+return 1

@@ -1,0 +1,27 @@
+--[[
+supervisor/get_leader: returns the leader and the other supervisors; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms, info, ...}, now_ms}
+         the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that were silent for four of
+         their leases are not listed
+]]
+--- @include lib/clock
+--- @include lib/leader
+local leader, current = get_leader(), {}
+if leader then
+  current = { leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
+    tonumber(leader.since), leader.settings }
+end
+local candidates = {}
+local supervisors = redis.call('ZRANGE', KEYS[1] .. 'supervisors', 0, -1, 'WITHSCORES')
+for i = 1, #supervisors, 2 do
+  local info = redis.call('MGET', KEYS[1] .. 'supervisor:' .. supervisors[i])[1]
+  if info then
+    candidates[#candidates + 1] = supervisors[i]
+    candidates[#candidates + 1] = tonumber(supervisors[i + 1])
+    candidates[#candidates + 1] = info
+  end
+end
+return { current, candidates, now }

@@ -1,0 +1,12 @@
+--[[
+supervisor/get_leader_reports: returns the last reports of the leader's services; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...]         services
+
+Returns  {facts, ...}  one JSON text for each service, false where there is none
+]]
+local keys = {}
+for i, part in ipairs(ARGV) do keys[i] = KEYS[1] .. 'report:' .. part end
+return redis.call('MGET', unpack(keys))

@@ -1,0 +1,22 @@
+--[[
+supervisor/register_candidate: lists a supervisor that uses a consensus store, and returns what it needs to lead.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the supervisor
+ARGV[2]  lease_ms  its lease; it stays listed for four of them
+ARGV[3]  info      JSON: where it runs, for lists; "" on shards other than 0, which keep no list
+
+Returns  {epoch, server, id, url}
+         epoch     a new leader needs a higher one
+         server    changes with each restart and failover; for supervisor/confirm_leader
+         id, url   of the shard's store; empty in lease mode
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/leader
+-- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+if ARGV[3] ~= '' then list_supervisor(ARGV[1], tonumber(ARGV[2]), ARGV[3]) end
+local epoch, bound = current_epoch(), redis.call('HMGET', BINDING_KEY, 'id', 'url')
+return { epoch, redis.call('GET', KEYS[1] .. 'epoch-server'), bound[1] or '', bound[2] or '' }

@@ -1,0 +1,27 @@
+--[[
+supervisor/release_leadership: unregisters a supervisor that shuts down, and hands over if it leads; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the supervisor
+
+Returns  1 it was the leader; 0 it was not
+
+A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead of when the lease
+ends. The leadership of others is not touched.
+]]
+--- @include lib/event
+--- @include lib/leader_event
+--- @include lib/leader
+local TOKEN_MS = 10000
+local name = ARGV[1]
+redis.call('ZREM', KEYS[1] .. 'supervisors', name)
+redis.call('DEL', KEYS[1] .. 'supervisor:' .. name)
+local leader = get_leader()
+if not leader or leader.name ~= name then return 0 end
+redis.call('DEL', KEYS[1] .. 'leader', KEYS[1] .. 'handover')
+redis.call('SET', KEYS[1] .. 'last-leader', name .. ' resigned')
+redis.call('RPUSH', KEYS[1] .. 'handover', name)
+redis.call('PEXPIRE', KEYS[1] .. 'handover', TOKEN_MS)
+add_leader_event(leader.epoch, 'leader-resigned', name, 'no longer leads; its epoch was ' .. leader.epoch)
+return 1

@@ -1,0 +1,36 @@
+--[[
+supervisor/report_majority: makes a shard read-only while nobody who uses it reaches a majority of the voters.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        of the store
+ARGV[2]  reached   1: the caller has reached a majority | 0: it has not
+ARGV[3]  valid_ms  how long this counts, unless it is repeated
+ARGV[4]  grace_ms  for so long nobody must have had a majority before the shard becomes read-only
+ARGV[5]  who       the caller: one word
+
+Returns  1 the shard is read-only for lack of a majority; else 0
+
+It stays writable if its last leader had on_minority = continue, or an operator has ended this read-only mode. An
+operator's own read-only mode is not touched.
+]]
+--- @include lib/majority
+-- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url', 'on-minority', 'forced')
+if bound[1] ~= ARGV[1] then return 0 end
+if ARGV[2] == '1' then
+  note_majority(ARGV[5], math.max(tonumber(ARGV[3]), binding_number('majority') - now))
+  return 0
+end
+if now < binding_number('majority') + tonumber(ARGV[4]) or bound[3] == 'continue' or bound[4] then return 0 end
+local key = KEYS[1] .. 'read-only'
+local kind = string.match(redis.call('GET', key) or '', '^%l*')
+if kind == 'operator' then return 0 end
+if kind ~= 'voters' then
+  local reason = 'no majority of the voters of ' .. (bound[2] or '?') .. ' answers'
+  redis.call('SET', key, string.format('voters %.0f ', now) .. ARGV[5] .. ' ' .. reason)
+  add_leader_event('0', 'read-only', 'fleet', 'by ' .. ARGV[5] .. ': ' .. reason)
+end
+redis.call('PEXPIRE', key, ARGV[3])
+return 1

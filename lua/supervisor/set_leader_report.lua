@@ -1,0 +1,19 @@
+--[[
+supervisor/set_leader_report: stores what a service of the leader reports; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  service   its name
+ARGV[3]  facts     JSON
+ARGV[4]  ttl_ms    how long the report is kept
+
+Returns  1
+]]
+--- @include lib/epoch
+-- first, as Redis allows it at maxmemory: reports matter most when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+redis.call('SET', KEYS[1] .. 'report:' .. ARGV[2], ARGV[3], 'PX', ARGV[4])
+return 1

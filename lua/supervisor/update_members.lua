@@ -1,0 +1,52 @@
+--[[
+supervisor/update_members: stores the leader's view of workers in the member list; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  memory    JSON: the rest of the failure detector's state; "" to keep what is stored
+ARGV[3...]         changes, each:
+         verb      add | set | dead | drop
+         worker    its name
+         last_seen_ms  its last heartbeat that the leader has seen
+         member    JSON, stored in HASH members
+
+Returns  {result, ...}  ok
+         alive     (dead) it has sent a heartbeat since, and nothing was changed
+         unknown   (set, dead) it is not in the member list: an operator has removed it
+
+A dead worker is unregistered, so its next heartbeat, if there is one, returns known 0, and it joins again as a new
+incarnation. Its claims end with their leases.
+]]
+--- @include lib/epoch
+-- first, as Redis allows it at maxmemory: the member list is kept up to date when Redis is full
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local members_key, workers = KEYS[1] .. 'members', KEYS[1] .. 'workers'
+local replies = {}
+
+local function remove_if_silent(worker, last_seen_ms)
+  local beat = redis.call('ZSCORE', workers, worker)
+  if beat and tonumber(beat) > tonumber(last_seen_ms) then return false end
+  redis.call('ZREM', workers, worker)
+  redis.call('DEL', KEYS[1] .. 'worker:' .. worker)
+  return true
+end
+
+local function change(verb, worker, last_seen_ms, member)
+  if verb == 'drop' then
+    redis.call('HDEL', members_key, worker)
+    return 'ok'
+  end
+  if verb ~= 'add' and redis.call('HEXISTS', members_key, worker) == 0 then return 'unknown' end
+  if verb == 'dead' and not remove_if_silent(worker, last_seen_ms) then return 'alive' end
+  redis.call('HSET', members_key, worker, member)
+  return 'ok'
+end
+
+for i = 3, #ARGV, 4 do
+  replies[#replies + 1] = change(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3])
+end
+if ARGV[2] ~= '' then redis.call('HSET', members_key, '*detector_state', ARGV[2]) end
+return replies

@@ -1,0 +1,27 @@
+--[[
+supervisor/use_lease_mode: returns a shard to lease mode, unless a leader of its consensus store leads.
+
+KEYS[1]  root      prefix of every key of the shard
+
+Returns  {changed, leader}
+         changed   1 it was bound to a store; 0 it was not, or there is a leader
+         leader    the name of that leader; else ""
+
+Topology, fleet size and overrides stay as they are, and the next store adopts them. A shard that is not bound notes
+the choice too: it may have been emptied, and a store may still have its former settings.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/leader
+--- @include lib/end_read_only
+local is_bound = redis.call('HEXISTS', BINDING_KEY, 'id') == 1
+if not is_bound and binding_number('unbound') > 0 then return { 0, '' } end
+local leader = is_bound and get_leader()
+if leader then return { 0, leader.name } end
+redis.call('UNLINK', BINDING_KEY, KEYS[1] .. 'agent-overrides') -- first, as Redis allows it at maxmemory
+local epoch = string.format('%.0f', math.max(current_epoch() + 1, now_us))
+redis.call('HSET', BINDING_KEY, 'unbound', epoch)
+if not is_bound then return { 0, '' } end
+redis.call('SET', KEYS[1] .. 'epoch', epoch)
+end_read_only('voters')
+return { 1, '' }

@@ -1,0 +1,45 @@
+--[[
+tasks/add_agent_totals: adds runs to the totals of agents, each run once; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  source    who has counted: one start of a worker, or one claim of an agent outside workers
+ARGV[2]  keep_ms   for so long the source may repeat this call
+ARGV[3...]         agents, at most 100, each:
+         name      of the agent
+         counts    "<succeeded> <failed> <worked_ms>": all that the source has counted
+         saved     the same of its last call that got a reply; used when Redis has forgotten the source
+
+Returns  1
+
+Only the difference to the source's last counts is added. The totals of the AGENTS_MAX agents that have worked last
+are kept.
+]]
+--- @include lib/clock
+local AGENTS_MAX = 10000
+local totals_key, updated_key = KEYS[1] .. 'agent-totals', KEYS[1] .. 'agent-totals:updated'
+local source_key = KEYS[1] .. 'agent-counts:' .. ARGV[1]
+
+local function parse(text)
+  local succeeded, failed, worked_ms = string.match(text and #text < 50 and text or '', '^(%d+) (%d+) (%d+)$')
+  return succeeded and { tonumber(succeeded), tonumber(failed), tonumber(worked_ms) }
+end
+
+-- first, as Redis allows it at maxmemory: work that was accepted is counted when Redis is full
+redis.call('PEXPIRE', source_key, ARGV[2])
+for at = 3, #ARGV, 3 do
+  local name, counts = ARGV[at], parse(ARGV[at + 1])
+  local saved = parse(redis.call('HGET', source_key, name)) or parse(ARGV[at + 2])
+  if counts[1] + counts[2] > saved[1] + saved[2] then
+    local total = parse(redis.call('HGET', totals_key, name)) or { 0, 0, 0 }
+    for i = 1, 3 do total[i] = string.format('%.0f', total[i] + math.max(0, counts[i] - saved[i])) end
+    redis.call('ZADD', updated_key, now, name)
+    redis.call('HSET', totals_key, name, table.concat(total, ' '))
+    redis.call('HSET', source_key, name, ARGV[at + 1])
+    if redis.call('ZCARD', updated_key) > AGENTS_MAX then
+      redis.call('HDEL', totals_key, redis.call('ZPOPMIN', updated_key)[1])
+    end
+  end
+end
+redis.call('PEXPIRE', source_key, ARGV[2])
+return 1

@@ -1,0 +1,34 @@
+--[[
+tasks/cancel_task: cancels a task with its descendants, or asks its worker to stop it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  reason    why, for its record
+
+Returns  {"cancelled"}          it was not running, and has ended
+         {"requested", worker}  it is running: its worker was told, and is reminded by each tasks/heartbeat
+         {"ended", state}       it had ended already: nothing was changed
+         {"missing"}
+         {"foreign"}            its record was not written by coordq
+         The first two end with "more" when descendants are left, which tasks/promote_due and every claim cancel.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/cancel
+local id = ARGV[1]
+-- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local task = load_record(id)
+if not task then return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' } end
+if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } end
+local answer = cancel_task(task, ARGV[2])
+flush_changes()
+if retention_module and retention_module.cancels_left then answer[#answer + 1] = 'more' end
+return answer

@@ -1,0 +1,53 @@
+--[[
+tasks/claim_one: claims one task by its id, if it has not changed since the caller saw it.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  claimant  as in tasks/claim
+ARGV[2]  nonce     as in tasks/claim
+ARGV[3]  lease_ms  as in tasks/claim
+ARGV[4]  id        the task
+ARGV[5]  version   as the caller saw it; -1 for any
+
+Returns  {"ok", id, record}
+         {"conflict", state, version, worker}  it has changed
+         {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing was changed
+         {"missing"}
+         {"foreign"}  its record was not written by coordq
+         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/grant_claims
+--- @include lib/read_only
+local previous = find_previous_grant(ARGV[1], ARGV[2])
+if previous and previous[1] then return { 'ok', previous[1], previous[2] } end
+local blocked = read_only_error()
+if blocked then return blocked end
+local task = load_record(ARGV[4])
+if not task then
+  return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[4]) == 1 and 'foreign' or 'missing' }
+end
+local version = tonumber(ARGV[5])
+if task.state ~= 'q' or version >= 0 and version ~= task.version then
+  return { 'conflict', task.state, task.version, task.worker }
+end
+-- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
+redis.call('ZCARD', KEYS[1] .. 'lease')
+redis.call('PERSIST', KEYS[1] .. 'lease')
+if get_limits().any_set() then
+  local slot = get_admission().find_refusal(task) or get_limits().shared().permit_slots(task)[1]
+  if slot then return { 'limited', slot } end
+  get_limits().remove_waiting(task)
+  get_admission().charge(task)
+end
+local reply = grant_claims({ task }, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+write_counters()
+write_events()
+return { 'ok', reply[1], reply[2] }

@@ -1,0 +1,38 @@
+--[[
+tasks/enqueue: creates up to 500 tasks of one shard.
+
+KEYS[1]  root      prefix of every key of the shard; the script touches nothing outside it
+
+ARGV[1]  on_full   reject (all or nothing) | wait (as many as fit) | force; with a "!" at the end also while
+                   the fleet is read-only, see lib/read_only
+ARGV[2...]         groups of tasks that differ only in id and arguments, each:
+         spec        the record's spec line
+         queue       its queue
+         list        <priority><route>, and ~<tenant> if it has one
+         delay       milliseconds from now, 0 = ready now; or @<milliseconds since 1970>
+         expires_ms  queue timeout, 0 = none
+         total_ms    total timeout, 0 = none
+         unique      "" or the digest of the unique key, followed by a letter for what happens when its holder
+                     still waits to be started: none: the new task is refused; r the holder gets the new
+                     arguments; d so, and its delay starts again, at most until the key expires; k so, and a
+                     holder that is running does not refuse the new task, which then waits for that run
+         unique_ms   0 = unique until the task has ended, else for so long
+         mailbox     "" or who is told of the end, see tasks/notify_on_completion
+         amount      how many tasks follow, each: id, args (a JSON object)
+
+Returns  {"ok", s1, s2, ...}     one status per task in order: "+" created (also by an earlier call with the
+                                 same id), "=<id>" refused: <id> holds its unique key, "-" the queue is full,
+                                 or the share of this shard: see lib/create_tasks
+         {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
+         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+
+Enqueueing an id twice has one effect, so a call whose reply was lost may simply be made again.
+]]
+local requests_at, make_room = 1, nil
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/read_only
+--- @include lib/create_tasks
+return ignore_read_only == '' and read_only_error() or create_tasks()

@@ -1,0 +1,30 @@
+--[[
+tasks/enqueue_shedding: creates tasks like tasks/enqueue, and makes room by shedding less urgent ones.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  on_full   shed or shed-now (see lib/create_tasks), with a "!" as in tasks/enqueue
+ARGV[2...]         as in tasks/enqueue
+
+Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as urgent, so this one
+         was shed itself and is a dead letter
+
+A shed task becomes a dead letter with the reason "shed": the youngest of the least urgent list first, as many as it
+takes to make room. Tasks that wait for a limit take room as well, and go before others of their priority: the last ten
+of each of a hundred limits are looked at.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/ready_index
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/read_only
+--- @include lib/shed
+local requests_at, make_room = 1, shed_for_room
+--- @include lib/create_tasks
+local answer = ignore_read_only == '' and read_only_error() or create_tasks()
+flush_changes()
+return answer

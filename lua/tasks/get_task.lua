@@ -1,0 +1,92 @@
+--[[
+tasks/get_task: returns all that is known about one task.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+
+Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
+          total_left_ms, now_ms, turn, waiting, kept_ms, retention}
+         each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
+         turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
+         that of all tenants with ready tasks there, estimated from the first thousand; how many of them are before
+         it, and how many there are; else false
+         waiting, of a ready task that waits for a limit: {position, ...}: how many are before it, then the limit as
+         limits/get returns it; else false
+         kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else false
+         retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
+         {} when there is no such task
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/limit_state
+local id = ARGV[1]
+local text = redis.call('GET', KEYS[1] .. 't:' .. id)
+if not text then return {} end
+local task = parse_record(text)
+if not task then return { text } end
+
+local function ms_left(key, member)
+  local score = redis.call('ZSCORE', KEYS[1] .. key, member)
+  return score and math.floor(tonumber(score) - now)
+end
+
+local position = false
+if task.state == 'q' then
+  local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. ready_list_of(task)
+  position = -1
+  local entries = redis.call('LRANGE', key, 0, 999)
+  for i, entry in ipairs(entries) do
+    if string.sub(entry, 1, 22) == id then position = i - 1 break end
+  end
+end
+-- Returns the position of a ready task's tenant among the others.
+local function turn_of(fair_list, tenant)
+  if get_queue_settings(task.queue).unfair then return false end
+  local key, fairness = KEYS[1] .. 'fair:' .. task.queue .. ':' .. fair_list, get_fairness()
+  local before, tenants = redis.call('ZRANK', key, tenant), redis.call('ZRANGE', key, 0, 999)
+  if not before then return false end
+  local known, total = fairness.weights_at(task.queue, { tenant, unpack(tenants) }), 0
+  for i = 2, #known do total = total + 1 / fairness.stride_for(known[i]) end
+  local amount = redis.call('ZCARD', key)
+  return {
+    fairness.format_pass(1 / fairness.stride_for(known[1])), fairness.format_pass(total * amount / #tenants), before,
+      amount,
+  }
+end
+
+-- Returns the limit that a ready task waits for, and the task's position there.
+local function limit_status()
+  if task.state ~= 'q' or not get_limits().any_set() then return false end
+  local slot, at = get_limits().find_waiting(task)
+  return slot and { at, unpack(get_limits().describe(slot)) } or false
+end
+
+local function retention_status()
+  if not (string.find('sfc', task.state, 1, true) and string.find(task.flags, '[rpe]')) then return false end
+  local key = KEYS[1] .. 'needed-by:' .. id
+  return { task.flags, tonumber(redis.pcall('ZCARD', key)) or 0, redis.pcall('ZRANGE', key, 0, 0)[1] or '' }
+end
+
+task.id = id
+local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
+return {
+  text,
+  redis.call('GET', KEYS[1] .. 'p:' .. id),
+  redis.call('GET', KEYS[1] .. 'progress:' .. id),
+  task.state == 'r' and ms_left('lease', id .. '|' .. task.fence),
+  task.state == 'd' and ms_left('due', id),
+  position,
+  redis.call('HGETALL', KEYS[1] .. 'queue:' .. task.queue),
+  ms_left('due', 'x' .. id),
+  ms_left('due', 'y' .. id),
+  now,
+  task.state == 'q' and tenant and turn_of(fair_list, tenant) or false,
+  limit_status(),
+  task.state == 'q' and ms_left('due', 'h' .. id) or false,
+  retention_status(),
+}

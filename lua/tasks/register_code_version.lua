@@ -1,0 +1,20 @@
+--[[
+tasks/register_code_version: records that a worker runs a version of the code, so that tasks can wait for its restart.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  version   JSON: its code_version, queues and agents
+ARGV[2]  keep_ms   for how long it counts as recent
+
+Returns  1
+
+ZSET code-versions: version -> until when it counts as recent, in milliseconds. It holds the newest 1,000, and expires.
+]]
+--- @include lib/clock
+local VERSIONS_MAX, key = 1000, KEYS[1] .. 'code-versions'
+-- first, as Redis allows it at maxmemory
+redis.call('ZREMRANGEBYSCORE', key, '-inf', string.format('%.0f', now))
+redis.call('ZADD', key, string.format('%.0f', now + tonumber(ARGV[2])), ARGV[1])
+redis.call('ZREMRANGEBYRANK', key, 0, -VERSIONS_MAX - 1)
+redis.call('PEXPIRE', key, ARGV[2])
+return 1

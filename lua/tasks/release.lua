@@ -1,0 +1,45 @@
+--[[
+tasks/release: releases claims at once, because their holder stops or has crashed.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  reason    shutdown | crash (counts as a crash of each task)
+ARGV[2]  claimants "name name ...": what they were granted last is released too, received or not
+ARGV[3...]         claims "id|fence"
+
+Returns  {claim, ...}  those that were released; the others were no longer held
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/release_claim
+local crash = ARGV[1] == 'crash'
+local members = { unpack(ARGV, 3) }
+for claimant in string.gmatch(ARGV[2], '[^ ]+') do
+  local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
+  if last then
+    for member in string.gmatch(string.match(last, '^[^ ]*(.*)$'), '[^ ]+') do
+      members[#members + 1] = member
+    end
+    redis.call('DEL', KEYS[1] .. 'claimant:' .. claimant)
+  end
+end
+local released = {}
+for _, member in ipairs(members) do
+  if redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
+    local id = string.sub(member, 1, 22)
+    local task = load_record(id)
+    if task and task.state == 'r' then
+      release_claim(task, crash and 'crashed' or 'released', crash)
+      released[#released + 1] = member
+    elseif not task then
+      add_unreadable_dead_letter(id)
+    end
+  end
+end
+flush_changes()
+return released

@@ -1,0 +1,44 @@
+--[[
+tasks/release_worker_claims: releases every claim of a worker that is known to be dead.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner or an operator
+ARGV[2]  worker    its name
+ARGV[3]  cursor    0 to begin, then what the last call returned
+ARGV[4]  reason    crash (counts as a crash of each task) | shutdown
+
+Returns  {cursor, released}
+         cursor    0 when all claims have been seen, else call again with it
+
+Call it only when all processes of the worker are known to have ended: silence is no proof, and what is taken from a
+living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/release_claim
+local PAGE = 500
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local crash = ARGV[4] == 'crash'
+local page = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[3], 'COUNT', PAGE)
+local released = 0
+for i = 1, #page[2], 2 do
+  local member = page[2][i]
+  local task = load_record(string.sub(member, 1, 22))
+  local held = task and task.state == 'r' and task.fence == string.sub(member, 24)
+  -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+  if held and string.match(task.worker, '^[^/]+') == ARGV[2]
+    and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
+    release_claim(task, crash and 'crashed' or 'released', crash)
+    released = released + 1
+  end
+end
+flush_changes()
+return { page[1], released }

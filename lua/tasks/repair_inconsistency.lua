@@ -1,0 +1,69 @@
+--[[
+tasks/repair_inconsistency: checks again what an audit suspects, and repairs what is really wrong.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead
+ARGV[2]  mode      repair | look: report what is wrong and change nothing
+ARGV[3...]         suspects, at most 1000, each: kind, subject
+         task      an id: all that is stored about a task beside its record, except its ready list
+         standing  an id: whether a ready task is in its ready list; slow when that is long
+         line      <queue>:<list>: whether the index has the ready list
+         lease     id|fence: whether such a claim exists
+         due       a member: whether it has a task that still waits for it
+         dead      an id: whether it is a dead letter
+         cancel    an id: whether it is running
+         payload, saved, need, children, spawned, needs  an id: whether its task exists
+         flow      an id: whether its counters are right, unless it has more than 20,000 tasks, and whether
+                   the right indexes list it
+         left      <id> <token> <open>: whether so many tasks of a flow are unfinished, see flows/count_unfinished_page
+         ripple    an id: whether the rest of its edges will be fired
+         orphan    <id> <edges into it> <id>,...: whether any of its parents continues
+         waiting   an id: whether it waits
+         listening <id> <signal>: whether it waits for that
+         unique    a digest: whether its holder has not ended, unless it is held for a fixed time
+         queue     a name: whether it is listed
+         slot      of a limit: whether the tasks that hold it are running
+         park      a slot: whether tasks that wait for it are ready, and will be resumed
+
+Returns  {subject, problem, ...}  in words, which say in mode repair what was done about it; an event "repaired" says
+         the same. What is right is not in the list
+
+An audit reads page by page while work continues, so its suspicions may be wrong. This script checks each in one
+step, by the record of its task.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/ready_index
+--- @include lib/make_ready
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/release_claim
+--- @include lib/repair
+--- @include lib/repair_limits
+--- @include lib/repair_waits
+--- @include lib/repair_flow
+--- @include lib/repair_task
+--- @include lib/repair_indexes
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+-- first, as Redis allows it at maxmemory: what is wrong when Redis is full can be put right as well
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local repairs = {
+  task = repair_task, standing = repair_missing_entry, line = repair_ready_list, lease = repair_lease, due = repair_due,
+  dead = repair_dead, cancel = repair_cancel, payload = repair_payload, unique = repair_unique, queue = repair_queue,
+  slot = repair_limit_slots, park = repair_limit_waiting, orphan = repair_orphan, listening = repair_signal_waiter,
+  ripple = repair_edge_progress, waiting = repair_waiting_entry, flow = repair_flow,
+  left = repair_counted_flow,
+  saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
+  need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
+  spawned = repair_leftover('spawned:', 'spawn keys of a missing task'), needs = repair_needs,
+  children = repair_leftover('children:', 'edges from a missing task'),
+}
+for at = 3, #ARGV, 2 do repairs[ARGV[at]](ARGV[at + 1]) end
+flush_changes()
+return findings

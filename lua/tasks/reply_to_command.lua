@@ -1,0 +1,16 @@
+--[[
+tasks/reply_to_command: sends a spawner's answer to a command to the client that waits for it.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  command   its id
+ARGV[2]  answer    JSON
+ARGV[3]  ttl_ms    how long the answer is kept for the client
+
+Returns  how many answers are waiting to be read
+]]
+local key = KEYS[1] .. 'inbox:order.' .. ARGV[1]
+redis.call('PERSIST', key) -- first, as Redis allows it at maxmemory: fleets can be controlled when Redis is full
+local length = redis.call('RPUSH', key, ARGV[2])
+redis.call('PEXPIRE', key, ARGV[3])
+return length

@@ -1,0 +1,65 @@
+--[[
+tasks/send_signal: resumes the tasks that wait for a signal.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the signal
+ARGV[2]  value     JSON that goes with it
+ARGV[3]  keep_ms   how long tasks that wait later get it as well, see lib/signal_queue; 0: not at all
+ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
+
+Returns  {resumed, more}
+         resumed   how many tasks this call has resumed, at most 100
+         more      1 when others still wait: call again
+         {"full"}  1,000 signals of that name are kept already: nothing was changed
+
+Tasks that waited when the signal was first sent get it once, however often the call is repeated: that moment is
+stored under the nonce.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/suspend
+--- @include lib/finalize_task
+local waits = get_waits()
+local PAGE = 100
+local REMEMBERED_MS = 60000
+local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
+local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]
+local is_kept = ARGV[3] ~= '0'
+
+-- first, as Redis allows it at maxmemory: a signal frees memory
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local sent_us = redis.call('GET', nonce_key)
+if not sent_us then
+  if is_kept and not waits.keep_signal(ARGV[1], ARGV[2], ARGV[3]) then return { 'full' } end
+  sent_us = string.format('%.0f', now_us)
+  redis.call('SET', nonce_key, sent_us, 'PX', REMEMBERED_MS)
+end
+
+local function deliver(id)
+  local task = load_record(id)
+  local wait = task and task.state == 'p' and waits.get(task)
+  if not wait or wait.kind ~= 'signal' or wait.name ~= ARGV[1] then return 0 end
+  -- an older one comes first, if its pages have not reached this task yet
+  local value = is_kept and waits.take_signal(task, wait) or ARGV[2]
+  if wait.is_step then
+    waits.remove(task)
+    end_task(task, 's', value, '')
+  else
+    waits.resume(task, wait, '{"value":' .. value .. '}')
+  end
+  return 1
+end
+
+local ids = redis.call('ZRANGEBYSCORE', waiters_key, '-inf', sent_us, 'LIMIT', 0, PAGE)
+local woken = 0
+for _, id in ipairs(ids) do
+  redis.call('ZREM', waiters_key, id)
+  woken = woken + deliver(id)
+end
+flush_changes()
+return { woken, redis.call('ZCOUNT', waiters_key, '-inf', sent_us) > 0 and 1 or 0 }

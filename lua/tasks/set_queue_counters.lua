@@ -1,0 +1,35 @@
+--[[
+tasks/set_queue_counters: sets the counters of a queue that was counted in pages, if it has not changed meanwhile.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for a caller that does not lead
+ARGV[2]  mode      repair | look, as in tasks/repair_inconsistency
+ARGV[3]  queue     its name
+ARGV[4]  token     as returned by tasks/count_queue_page with every page
+ARGV[5]  ready     tasks
+ARGV[6]  scheduled tasks
+ARGV[7]  running   tasks
+ARGV[8]  bytes     of ready and scheduled tasks
+
+Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has changed, and nothing was done
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/repair
+--- @include lib/count_queue
+--- @include lib/repair_counters
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local token = queue_token(ARGV[3])
+if token ~= ARGV[4] then return { 0, {} } end
+repair_counters(ARGV[3], {
+  ready = tonumber(ARGV[5]), scheduled = tonumber(ARGV[6]), running = tonumber(ARGV[7]), bytes = tonumber(ARGV[8]),
+})
+return { 1, findings }

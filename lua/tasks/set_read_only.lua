@@ -1,0 +1,37 @@
+--[[
+tasks/set_read_only: makes a shard read-only, so that it takes and starts no new work, or ends that.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's; "" for an operator
+ARGV[2]  ttl_ms    how long, 0 for no limit; "off" ends it
+ARGV[3]  who       who decides: one word
+ARGV[4]  reason    text on one line
+
+Returns  1 something was changed; 0 it was like that, or an operator has decided otherwise
+
+STRING read-only is `operator <since_ms> <who> <reason>` or `leader <since_ms> <who> <reason>`. A leader cannot end or
+replace what an operator has set. Its own setting expires unless it is renewed, because a leader that is gone must not
+stop the queues for ever. lib/read_only lists what is refused. supervisor/report_majority writes `voters ...`.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/end_read_only
+-- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+local key = KEYS[1] .. 'read-only'
+local operator = ARGV[1] == ''
+local current = redis.call('GET', key)
+if current and not operator and string.sub(current, 1, 9) == 'operator ' then return 0 end
+
+if ARGV[2] == 'off' then
+  if operator and redis.call('HEXISTS', BINDING_KEY, 'id') == 1 then redis.call('HSET', BINDING_KEY, 'forced', 1) end
+  return end_read_only('') and 1 or 0
+end
+local since = current and string.match(current, '^[^ ]+ (%d+) ') or string.format('%.0f', now)
+local text = (operator and 'operator ' or 'leader ') .. since .. ' ' .. ARGV[3] .. ' ' .. ARGV[4]
+redis.call('SET', key, text)
+if ARGV[2] ~= '0' then redis.call('PEXPIRE', key, ARGV[2]) end
+return current == text and 0 or 1

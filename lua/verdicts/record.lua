@@ -1,0 +1,28 @@
+--[[
+verdicts/record: adds what the judges did in one decision to their records, once.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  group     name of the list of judges
+ARGV[2]  decision  id of the decision
+ARGV[3]  dissent   JSON, kept for an hour; while it exists, a repeated call has no effect
+ARGV[4]  counts    `<judge> <counter> <amount>` for each counter that grows, joined by spaces
+ARGV[5]  keep_s    for how many seconds the records of the group are kept from now
+
+Returns  1, or 0 if the decision was recorded before
+]]
+if not redis.call('SET', KEYS[1] .. 'verdict-dissent:' .. ARGV[2], ARGV[3], 'NX', 'EX', 3600) then
+  return 0
+end
+local records = KEYS[1] .. 'judge-records:' .. ARGV[1]
+if redis.call('TYPE', records).ok ~= 'hash' then
+  redis.call('UNLINK', records) -- damaged records begin again
+end
+for field, amount in string.gmatch(ARGV[4], '(%S+ %S+) (%d+)') do
+  -- a damaged counter begins again
+  if type(redis.pcall('HINCRBY', records, field, amount)) == 'table' then
+    redis.call('HSET', records, field, amount)
+  end
+end
+redis.call('EXPIRE', records, ARGV[5])
+return 1

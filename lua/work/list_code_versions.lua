@@ -1,9 +1,0 @@
---[[
-work/list_code_versions: lists the versions of the code that workers have run recently.
-
-KEYS[1]  root      prefix of every key of the shard
-
-Returns  {version, ...}: as given to work/register_code_version
-]]
---- @include lib/clock
-return redis.call('ZRANGEBYSCORE', KEYS[1] .. 'code-versions', string.format('(%.0f', now), '+inf')

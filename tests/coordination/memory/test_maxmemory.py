@@ -1,0 +1,90 @@
+"""The memory leaves room for the queue on a small Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import new_entry
+from coordq.coordination.memory.work_history.recorder_settings import record
+from coordq.errors import suppress_errors
+from tests.coordination.memory.test_tiers import SETTING, Tiers
+from tests.raising import raises_code
+from tests.servers import Server
+
+MAXMEMORY = 4 * 2**20
+
+
+@pytest.fixture
+def server(new_server: Callable[..., Server]) -> Server:
+    return new_server(maxmemory=str(MAXMEMORY))
+
+
+@pytest.fixture
+def tiers(server: Server) -> Iterator[Tiers]:
+    with closing(Tiers(server.url, "small")) as tiers:
+        yield tiers
+
+
+def share(server: Server) -> float:
+    """The part of maxmemory that the keys of the memory use, as Redis measures it."""
+    keys = server.ask("KEYS", "*memory:*")
+    return float(sum(server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys) / MAXMEMORY)
+
+
+@pytest.mark.parametrize(("size", "ttl"), [(1, None), (2000, 600)])
+def test_without_a_store_adds_are_refused_and_tasks_are_not(
+    server: Server, tiers: Tiers, size: int, ttl: int | None
+) -> None:
+    """Vectors count too. Nothing is deleted, searches go on, and forgetting makes room."""
+    memory, ids = tiers.memory.using(embedder=lambda texts: [[1] * 768] * len(texts)), list[str]()
+    with raises_code("memory-full", match="a quarter of Redis's maxmemory"):
+        ids.extend(memory.add(f"fact {n} {'x' * size}", ttl=ttl).id for n in range(10_000))
+    with raises_code("memory-full", match="vectors were not stored"):
+        memory.embed()
+    with raises_code("memory-full", match="Events of tasks wait"):
+        tiers.engine.run(record(7, 0, (b"", b"1-1"), [], [new_entry("event " * 1000)]))
+    tiers.maintain()
+
+    assert 0.15 < share(server) < 0.33
+    assert tiers.client.tasks.enqueue("work", {"text": "x" * 100_000})
+    assert (memory.scopes(), len(memory.search("fact"))) == ({"global": len(ids)}, 10)
+    list(map(memory.forget, ids[:20]))
+    assert memory.add("another").created
+
+
+def test_with_a_store_the_warm_tier_shrinks(
+    server: Server, tiers: Tiers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """More than maxmemory is added without a supervisor. Used entries return only if they fit."""
+    monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
+    for n in range(100):
+        tiers.memory.add(f"fact {n} {'x' * 50_000}")
+    assert len(tiers.memory.search("fact", limit=200)) == 100
+    tiers.maintain()
+    assert 0.1 < share(server) < 0.25
+
+    server.config(maxmemory=str(MAXMEMORY * 3 // 4))
+    assert tiers.mover().is_due()
+    tiers.maintain()
+    assert not tiers.mover().is_due()
+
+
+def test_the_states_of_cold_entries_count(
+    server: Server, tiers: Tiers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Redis keeps the tags of each. When all is forgotten, the counter is back at nothing."""
+    monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
+    tags, ids = [f"{n:064}" for n in range(32)], list[str]()
+    with suppress_errors("memory-full"):
+        ids.extend(tiers.memory.add(f"fact {n}", tags=tags).id for n in range(3000))
+
+    assert 0.15 < share(server) < 0.33
+    assert tiers.memory.stats().cold > 0.8 * len(ids)
+    for entry_id in ids:
+        tiers.engine.run(calls.forget(entry_id))
+    assert tiers.redis("HGET", "totals", "size") is None

@@ -1,0 +1,561 @@
+"""Entries move between the tiers, whatever happens between two steps of a move."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordq
+from benchmarks.state import memory as benchmark
+from coordq import errors
+from coordq.base import settings
+from coordq.coordination.memory.model import StoredEntry, new_entry
+from coordq.coordination.memory.services import CHECK_S, UNUSED_S, MemoryJanitor
+from coordq.coordination.memory.tiers import calls
+from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
+from coordq.coordination.memory.tiers._sync.mover import TierMover
+from coordq.coordination.memory.tiers.retention import HALF_LIFE_MS, TierLimits, merge_key
+from coordq.engine import keys, scripts
+from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.interfaces.cli.doctor.memory_checks import check_cold_store, check_sqlite
+from tests.proxy import LossyProxy
+from tests.servers import Server
+from tests.stepping import observed
+from tests.waiting import wait_until
+
+SETTING = "COORDQ_MEMORY_STORE"
+POSTGRES = pytest.param("postgres", marks=pytest.mark.integration)
+LONG_STORES = [pytest.param(store, marks=pytest.mark.long) for store in ("postgres", "redis")]
+each_store = pytest.mark.parametrize("store", ["sqlite", POSTGRES, "redis"], indirect=True)
+
+
+class ObservedColdTier(ColdTier):
+    """Calls `before` with each call to the cold store."""
+
+    def __init__(self, engine: Engine, before: Callable[[Any], object]) -> None:
+        super().__init__(engine, epoch="7")
+        self._before = before
+
+    def blocking(self, function: Callable[..., Any], *args: object) -> Any:
+        self._before(function)
+        return super().blocking(function, *args)
+
+
+class Tiers:
+    """A client, and a leader whose steps the test controls."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        self.client = coordq.connect(url, namespace=namespace)
+        self.memory, self.engine = self.client.memory, self.client.engine
+        self._before: Callable[[Any], object] = id
+        engine = observed(self.engine, self._step)
+        self.cold = ObservedColdTier(engine, self._step)
+        self._observed = engine
+        self.root = f"{keys.root(namespace, 0)}memory:"
+
+    def _step(self, step: object) -> None:
+        before, self._before = self._before, id  # what it runs itself is not observed
+        try:
+            before(step)
+        finally:
+            self._before = before
+
+    def mover(self) -> TierMover:
+        """A new mover, whose steps `run` observes."""
+        return TierMover(self._observed, self.cold)
+
+    def run(self, operation: Callable[[], Any], before: Callable[[Any], object]) -> Any:
+        """Runs an operation of `mover` or `cold`, and calls `before` with each step."""
+        self._before = before
+        try:
+            return operation()
+        finally:
+            self._before = id
+
+    def maintain(self, **limits: int) -> None:
+        self.cold.limits = TierLimits(**limits)
+        self.mover().maintain()
+
+    def found(self, text: str = "", **options: Any) -> dict[str, str]:
+        entries = self.memory.search(text, limit=100, count_use=False, **options)
+        return {entry.content: entry.tier for entry in entries}
+
+    def rows(self) -> list[str]:
+        store, _ = self.cold.open()
+        return [row.text for row in store.page("", 100)] if store else []
+
+    def redis(self, name: str, key: str, *args: Any) -> Any:
+        return self.engine.execute(0, name, self.root + key, *args)
+
+    def leave_unused(self, entry_id: str, weeks: int) -> None:
+        fields = self.redis("HGET", "known", entry_id).split(b" ")
+        fields[4] = b"%d" % (int(fields[4]) - weeks * HALF_LIFE_MS)
+        self.redis("HSET", "known", entry_id, b" ".join(fields))
+
+    def close(self) -> None:
+        self.cold.close()
+        self.client.close()
+
+
+@pytest.fixture
+def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    url: str = getattr(request, "param", "sqlite")
+    if url == "postgres":
+        url = request.getfixturevalue("postgres").url
+    elif url == "sqlite":
+        url = f"sqlite://{tmp_path}"
+    monkeypatch.setenv(SETTING, url)
+    return url
+
+
+@pytest.fixture
+def tiers(store: str, redis_url: str, namespace: str) -> Iterator[Tiers]:
+    assert store
+    with closing(Tiers(redis_url, namespace)) as tiers:
+        yield tiers
+
+
+@each_store
+def test_importance_and_use_decide_the_tier(tiers: Tiers) -> None:
+    """Of three equally old entries only the plain one gets cold; a use brings it back."""
+    memory = tiers.memory
+    plain, vital, used = memory.add("plain"), memory.add("vital", importance=1), memory.add("used")
+    memory.search("used")
+    for one in (plain, vital, used):
+        tiers.leave_unused(one.id, weeks=4)
+    assert "will make it cold" in memory.explain(plain.id).reason
+    tiers.maintain()
+    assert tiers.found() == {"plain": "cold", "vital": "warm", "used": "warm"}
+    assert "weaker than 0.05. Its strength is 0.031" in str(memory.explain(plain.id))
+
+    memory.search("plain")
+    assert "used since it moved" in memory.explain(plain.id).reason
+    tiers.maintain()
+    assert tiers.found("plain") == {"plain": "warm"}
+    assert tiers.found(tiers=["cold"]) == {}
+    tiers.maintain(warm=1)
+    assert "stronger entries filled" in memory.explain(vital.id).reason
+    assert not memory.add("VITAL").created
+
+
+class Killed(Exception):
+    """Ends a leader between two steps, without any clean-up."""
+
+
+def cause(event: str, tiers: Tiers, ids: list[str]) -> None:
+    if event == "kill":
+        raise Killed
+    if event == "second leader":
+        tiers.maintain()
+    elif event == "add":
+        for text in ("rising", "sinking", "the twin"):
+            tiers.memory.add(text, importance=0, tags=["late"])
+    else:
+        list(map(tiers.memory.forget, ids))
+        tiers.redis("DEL", "forgotten")  # as if the leader froze for longer than they last
+
+
+@pytest.mark.parametrize("store", ["sqlite", *LONG_STORES], indirect=True)
+@pytest.mark.parametrize("event", ["kill", "forget", "add", "second leader"])
+def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:
+    """A round merges, promotes and archives. Nothing is lost, counted twice, or revived."""
+    memory = tiers.memory
+    texts = {"rising": 0.9, "sinking": 0.01, "the twin": 0.01, "twin.": 0.01}
+    ids: list[str] = []
+
+    def interfere(_step: object) -> None:
+        if next(steps) == at:
+            cause(event, tiers, ids)
+
+    for at in count():
+        ids[:] = [memory.add("rising", importance=0.9).id]
+        tiers.maintain(warm=0)
+        memory.search("rising")
+        ids.extend(memory.add(text, importance=texts[text]).id for text in list(texts)[1:])
+        tiers.cold.limits, steps = TierLimits(), count()
+        try:
+            tiers.run(tiers.mover().maintain, interfere)
+        except Killed:
+            assert [memory.get(one).content for one in ids] == list(texts)
+        if next(steps) <= at:
+            break
+        tiers.maintain()
+        if event == "forget":
+            assert (tiers.found(), tiers.rows(), tiers.redis("HLEN", "known")) == ({}, [], 0)
+            continue
+        found = tiers.found(tags=["late"] if event == "add" else [])
+        assert [found[text] for text in list(texts)[:3]] == ["warm", "cold", "cold"]
+        assert sum(one.count for one in memory.search("twin")) == 2 + (event == "add")
+        list(map(memory.forget, ids))
+    assert at > 15
+
+
+@pytest.mark.usefixtures("store")
+def test_each_reply_may_be_lost(proxy: LossyProxy, namespace: str) -> None:
+    """Every script of a round runs twice, with one effect. Then Redis loses all that it has."""
+    seen, tiers = set(), Tiers(proxy.url, namespace)
+
+    def drop(step: object) -> None:
+        if isinstance(step, Call) and step.script not in seen:
+            seen.add(step.script)
+            script = scripts.load(step.script)
+            tiers.engine.execute(0, "SCRIPT", "LOAD", script.source)
+            proxy.drop_reply(script.sha.encode())
+
+    with closing(tiers):
+        memory, mover = tiers.memory, tiers.mover()
+        kept, _ = memory.add("the twin"), memory.add("twin")
+        tiers.cold.limits = TierLimits(warm=0)
+        tiers.run(mover.maintain, drop)
+        for key in ("known", "counts", "store"):
+            tiers.redis("DEL", key)
+        assert tiers.found() == {"the twin": "cold"}
+        while tiers.run(mover.restore, drop):
+            pass
+        memory.search("twin")
+        tiers.cold.limits = TierLimits()
+        tiers.run(mover.maintain, drop)
+
+        assert (memory.get(kept.id).count, memory.stats().warm, memory.stats().cold) == (2, 1, 1)
+        assert proxy.dropped == len(seen) == 8
+
+
+def test_a_replaced_leader_changes_nothing(tiers: Tiers) -> None:
+    """Each script that writes checks the epoch."""
+    entry = tiers.memory.add("old", importance=0).entry
+    tiers.maintain()
+
+    stale: Call[Any]
+    for stale in (
+        calls.bind_store("6", "", "x", "x"),
+        calls.move("6", "x", "drop", [entry]),
+        calls.promote("6", StoredEntry(entry)),
+        calls.restore("6", 2**50, "", [entry]),
+        calls.merge("6", entry, entry),
+    ):
+        with pytest.raises(errors.StaleEpoch):
+            tiers.engine.run(stale)  # type: ignore[misc]
+
+
+def test_a_forgotten_entry_is_not_restored(tiers: Tiers) -> None:
+    """First its tombstone prevents that, and then the deadline of the call."""
+    entry = tiers.memory.add("secret").entry
+    tiers.memory.forget(entry.id)
+    assert tiers.engine.run(calls.restore("7", 2**50, "", [entry])) == 0
+    tiers.redis("DEL", "forgotten")
+    assert tiers.engine.run(calls.restore("7", 1, "", [entry])) == 0
+
+
+def test_merged_entries_count_as_one(tiers: Tiers) -> None:
+    """The oldest gains tags and importance, and forgetting any of them forgets all."""
+    memory = tiers.memory
+    first = memory.add("The deploy doesn't need a cache.", tags=["a"])
+    second = memory.add("deploy does not need cache", importance=0.9, tags=["b"])
+    tiers.maintain()
+    memory.add("A deploy does not need the cache!")
+    tiers.maintain()
+    (kept,) = memory.search("cache")
+    assert (kept.id, kept.tags, kept.importance, kept.count) == (first.id, ("a", "b"), 0.9, 3)
+    assert f"merged into {first.id}" in memory.explain(second.id).reason
+
+    memory.forget(second.id)
+    assert (tiers.found(), tiers.redis("HLEN", "known"), tiers.redis("HLEN", "merged")) == (
+        {},
+        0,
+        0,
+    )
+
+
+def test_different_statements_are_never_merged() -> None:
+    """Numbers, signs, negations, order, scope and data all matter."""
+    texts = """wait 5 s|wait 50 s
+        |wait -5 s|wait .5 s|wait 5, s|wait five s|x < 5|x > 5|x is 5!|x is 5
+        |it is safe|it is not safe|it is unsafe|it is safe?|no, deploy|no deploy|Ada pays Bob
+        |Bob pays Ada|plan A works|plan works|a few pass|few pass|use C|use C++|cd .|cd ..|cd"""
+    entries = [new_entry(text) for text in texts.split("|")]
+    entries += [new_entry("cd", scope="team:a"), new_entry("cd", data={"n": 1})]
+
+    assert len(set(map(merge_key, entries))) == len(entries)
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+def test_without_a_store_redis_is_bounded_and_says_so(
+    tiers: Tiers, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The weakest go first. When the fleet gets a store, the rest moves there."""
+    for n in range(1, 5):
+        tiers.memory.add(f"fact {n}", importance=n / 5)
+    tiers.maintain(warm=1, cold=2)
+    assert tiers.found() == {"fact 4": "warm", "fact 3": "cold", "fact 2": "cold"}
+    assert "deletes the weakest (1 so far)" in tiers.memory.stats().cold_store
+    assert [one.grade for one in check_cold_store(tiers.client)] == ["warn"]
+
+    monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
+    with closing(Tiers(redis_url, namespace)) as later:
+        later.maintain()
+        assert sorted(later.rows()) == ["fact 2", "fact 3"]
+        assert [one.grade for one in check_cold_store(later.client)] == ["ok"]
+
+
+@pytest.mark.parametrize("other", ["redis", "sqlite://{}"])
+def test_a_client_with_another_store_is_refused(
+    tiers: Tiers, redis_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: str
+) -> None:
+    """It gets no partial result and moves nothing; what it forgets is forgotten all the same."""
+    cold = tiers.memory.add("cold", importance=0)
+    tiers.maintain()
+    assert tiers.found() == {"cold": "cold"}
+    (tmp_path / "b").mkdir()
+    monkeypatch.setenv(SETTING, other.format(tmp_path / "b"))
+    with closing(Tiers(redis_url, tiers.engine.namespace)) as wrong:
+        wrong.memory.add("warm", importance=0)
+        for action in (wrong.found, wrong.maintain, lambda: list(check_cold_store(wrong.client))):
+            with pytest.raises(errors.WrongColdStore, match=f"are in sqlite://{tmp_path}, and"):
+                action()
+        assert wrong.memory.forget(cold.id)
+        assert wrong.found(tiers=["warm"]) == tiers.found() == {"warm": "warm"}
+        assert (tiers.cold.purge(), tiers.rows()) == (0, ["cold"])
+        monkeypatch.setattr("coordq.coordination.memory.tiers._sync.cold_tier.TOMBSTONE_MS", -1000)
+        assert (tiers.cold.purge(), tiers.rows()) == (1, [])
+
+        wrong.memory.adopt_cold_store()
+        assert wrong.found() == {"warm": "warm"}
+        assert tiers.memory.stats().cold_store == wrong.memory.stats().cold_store
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("store", ["postgres://ada:hunter2@127.0.0.1:1/db"], indirect=True)
+def test_while_the_store_is_down_nothing_is_lost(tiers: Tiers) -> None:
+    """Adding and forgetting go on, and a search says how it can."""
+    pytest.importorskip("psycopg")
+    tiers.memory._cold.limits = TierLimits(warm=0)
+    tiers.memory.add("stays", importance=0)
+    assert tiers.memory.forget(tiers.memory.add("goes").id)
+    with pytest.raises(errors.ColdStoreUnreachable):
+        tiers.maintain()
+    with pytest.raises(errors.ColdStoreUnreachable, match=r"//127.0.0.1:1/db .* hot and warm"):
+        tiers.found()
+
+    assert tiers.found(tiers=["hot", "warm"]) == {"stays": "warm"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "store",
+    [
+        *("mysql://a:hunter2@h/db", "memory.db", "sqlite://relative", "sqlite:", "Redis", " "),
+        *("redis://:hunter2@h", "password=hunter2", "postgres://a:hunter2@h/db?nonsense=1"),
+        *("postgres://a:hunter2%zz@h", "postgres://a:x@hunter2@h", "postgres://a:hunter2/x@h/db"),
+        *("postgres://a:hunter2/db", "postgres://127.0.0.1:1/db&password=hunter2"),
+    ],
+    indirect=True,
+)
+def test_a_bad_setting_is_named_but_not_quoted(tiers: Tiers) -> None:
+    """It may contain a password."""
+    pytest.importorskip("psycopg")
+    with pytest.raises(errors.CoordqError, match=f"{SETTING} .*postgres://") as raised:
+        tiers.found()
+
+    assert raised.value.code == "invalid-setting"
+    assert "hunter2" not in raised.value.message
+
+
+@pytest.mark.parametrize("store", ["postgres://host/db"], indirect=True)
+def test_a_missing_extra_is_named(tiers: Tiers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not an ImportError."""
+    monkeypatch.delitem(
+        sys.modules, "coordq.coordination.memory.stores.postgres_store", raising=False
+    )
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+
+    with pytest.raises(errors.InvalidSetting, match=r"Install coordq\[postgres\]"):
+        tiers.found()
+
+
+def test_doctor_finds_sqlite_without_full_text(
+    tiers: Tiers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An authorizer makes the real SQLite refuse FTS5, as a build without it does."""
+    assert list(check_sqlite(tiers.client)) == []
+
+    def connect(*args: Any, **options: Any) -> sqlite3.Connection:
+        db = sqlite3.Connection(*args, **options)
+        db.set_authorizer(lambda action, *_: int(action == sqlite3.SQLITE_CREATE_VTABLE))
+        return db
+
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    tiers.memory.add("fact")
+    (found,) = check_sqlite(tiers.client)
+
+    assert (found.grade, "no full-text search" in found.message) == ("bad", True)
+    with pytest.raises(errors.InvalidSetting, match="FTS5"):
+        tiers.found()
+
+
+@pytest.mark.parametrize("url", ["embedded://{}", "fake://{}"])
+def test_clients_make_room_without_a_supervisor(url: str, tmp_path: Path) -> None:
+    """With the embedded server the cold tier is a private SQLite file, without any setting."""
+    with closing(Tiers(url.format(tmp_path / "data"), "alone")) as tiers:
+        tiers.memory._cold.limits = TierLimits(warm=2)
+        for n in range(5):
+            tiers.memory.add(f"fact {n}")
+
+        assert sorted(tiers.found("fact").values()) == ["cold"] * 3 + ["warm"] * 2
+    modes = [file.stat().st_mode & 0o777 for file in tmp_path.glob("data/memory-alone.sqlite")]
+    assert modes == [0o600] * url.startswith("embedded")
+
+
+@pytest.mark.usefixtures("store")
+def test_a_full_redis_can_still_be_relieved(new_server: Callable[..., Server]) -> None:
+    """Moving is what makes room."""
+    with closing(Tiers(new_server().url, "full")) as tiers:
+        tiers.memory.add("the twin")
+        tiers.memory.add("twin")
+        tiers.engine.execute(0, "CONFIG", "SET", "maxmemory", 1)
+        tiers.maintain(warm=0)
+
+        assert tiers.found()["the twin"] == "cold"
+
+
+@each_store
+def test_a_damaged_entry_harms_only_itself(tiers: Tiers) -> None:
+    """The others of its batch move; one with a damaged vector moves without it."""
+    ids = [tiers.memory.add(text).id for text in ("body", "state", "vector", "sound")]
+    tiers.redis("HSET", f"entry:{ids[0]}", "body", b"\xff{")
+    tiers.redis("HSET", "known", ids[1], "1 2 x")
+    tiers.redis("HSET", f"entry:{ids[2]}", "embedder", "e", "vector", b"\xff" * 8)
+    tiers.redis("ZADD", "review", 1, b"\xff", 1, ids[1])
+    tiers.maintain(warm=0)
+
+    assert tiers.found() == {"vector": "cold", "sound": "cold"}
+
+
+@pytest.mark.parametrize("store", ["sqlite", POSTGRES], indirect=True)
+def test_the_leader_embeds_again_off_its_event_loop(
+    tiers: Tiers, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the new embedder finds the misspelled word. No store is called on the loop's thread."""
+    monkeypatch.setenv("COORDQ_MEMORY_EMBEDDER", "lexical")
+    janitor, on_loop = MemoryJanitor(), set()
+
+    async def lead() -> list[str]:
+        async with coordq.connect_async(redis_url, namespace=namespace) as client:
+            term = LeadershipTerm(client.engine, name="leader", epoch=7)
+            assert await janitor.run_once(term) == UNUSED_S
+            await client.memory.add("authentication", importance=0)
+            await client.memory.using(embedder=lambda texts: [[1, 2]] * len(texts)).embed()
+            await janitor.run_once(term)
+            assert await client.memory.search("authenticatoin") == []
+            sys.setprofile(lambda frame, *_: on_loop.add(Path(frame.f_code.co_filename).stem))
+            try:
+                await janitor.run_once(term)
+                found = await client.memory.search("authenticatoin")
+            finally:
+                sys.setprofile(None)
+            assert await janitor.run_once(term) == CHECK_S
+            await janitor.stop()
+            return [entry.tier for entry in found]
+
+    assert asyncio.run(lead()) == ["cold"]
+    assert on_loop & {"sqlite_store", "postgres_store", "cold_tier"} == {"cold_tier"}
+    assert tiers.memory.using(embedder=lambda texts: [[1, 2]] * len(texts)).embed() == 1
+
+
+def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
+    """Redis hides a superseded cold entry at once, and the leader tells the store."""
+    old = tiers.memory.add("port 80", importance=0)
+    tiers.maintain()
+    tiers.memory.supersede(old.id, "port 443", importance=1)
+    assert tiers.found("port") == {"port 443": "warm"}
+    tiers.maintain()
+
+    cold_store, _ = tiers.cold.open()
+    assert cold_store is not None
+    assert cold_store.get([old.id])[old.id].hidden
+
+
+@pytest.mark.integration
+def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:
+    """Without any setting, and with several shards. What it moved outlives its kill -9."""
+    url = f"embedded://{tmp_path}/data?shards=2"
+    with closing(Tiers(url, "team")) as tiers:
+        tiers.memory.add("trivia", importance=0)
+        environment = settings.environment(COORDQ_URL=url, COORDQ_NAMESPACE="team")
+        command = [sys.executable, "-m", "coordq", "supervisor"]
+        with subprocess.Popen(command, env=environment, cwd=tmp_path) as supervisor:
+            try:
+                wait_until(lambda: tiers.memory.stats().cold, what="a cold entry")
+            finally:
+                supervisor.kill()
+
+        assert (tiers.found("trivia"), tiers.rows()) == ({"trivia": "cold"}, ["trivia"])
+
+
+@pytest.mark.long
+def test_the_benchmarks_run(redis_url: str) -> None:
+    """In their smallest form."""
+    assert len(benchmark.adds(redis_url, (5, 20), count=5)) == 6
+    assert len(benchmark.searches(redis_url, hot=3, warm=3, cold=9, count=2)) == 9
+    assert set(benchmark.duplicates(redis_url, processes=1, facts=20).values()) == {0}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("store", [POSTGRES], indirect=True)
+def test_the_benchmark_of_postgres_runs(redis_url: str, store: str) -> None:
+    """It builds the indexes after the rows."""
+    assert len(benchmark.searches(redis_url, hot=0, warm=0, cold=9, count=2, postgres=store)) == 3
+
+
+def test_rows_that_are_out_of_date_do_not_shorten_a_search(tiers: Tiers) -> None:
+    """The best rows belong to entries that are warm again. Those count no use either."""
+    memory, texts = tiers.memory, [f"port {n}" for n in range(40)]
+    wanted = memory.add("port of the old mail server")
+    list(map(memory.add, texts))
+    tiers.maintain(warm=0)
+    list(map(memory.add, texts))
+
+    assert [one.id for one in memory.search("port", limit=2, tiers=["cold"])] == [wanted.id]
+    assert sum(one.uses for one in memory.search(limit=50, count_use=False)) == 1
+
+
+def test_adding_a_merged_entry_counts_for_the_one_that_was_kept(tiers: Tiers) -> None:
+    """Else a search by the tag that was just given would find nothing."""
+    kept, _ = tiers.memory.add("the twin"), tiers.memory.add("twin")
+    tiers.maintain()
+    tiers.memory.add("twin", importance=0.9, tags=["late"])
+    found = tiers.memory.search(tags=["late"], min_importance=0.9)
+
+    assert [(one.id, one.count) for one in found] == [(kept.id, 3)]
+
+
+@pytest.mark.parametrize("store", ["sqlite", POSTGRES], indirect=True)
+def test_an_emptied_redis_brings_nothing_back(tiers: Tiers, redis_url: str, namespace: str) -> None:
+    """The store learns at once what is gone, and the leader restores before anybody adds."""
+    memory = tiers.memory
+    _, twin, old, _ = map(memory.add, ("the twin", "twin", "port 80", "stays"))
+    tiers.maintain(warm=0)
+    memory.forget(twin.id)
+    memory.supersede(old.id, "port 443")
+    tiers.engine.execute(0, "DEL", *tiers.redis("KEYS", "*"))
+    assert tiers.found() == {"stays": "cold"}
+
+    async def lead() -> None:
+        async with coordq.connect_async(redis_url, namespace=namespace) as client:
+            janitor = MemoryJanitor()
+            await janitor.run_once(LeadershipTerm(client.engine, name="leader", epoch=7))
+            await janitor.stop()
+
+    asyncio.run(lead())
+    assert not memory.add("port 80").created
+    assert tiers.found() == {"stays": "cold"}

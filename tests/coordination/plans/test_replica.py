@@ -1,0 +1,463 @@
+"""A replica without a server: values, conflicts, history, trims, sizes and bad input."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordq.coordination.plans.crdt import generation, replica
+from coordq.coordination.plans.crdt.snapshot import read_snapshot
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.errors import CoordqError, InvalidSetting, UnrecognizedData
+from tests.coordination.plans.replicas import NOW_MS, exchange, new_replica, pair, send, trim
+from tests.forms import FULL
+from tests.raising import raises_code
+
+
+def sides(one: replica.Replica) -> list[tuple[Any, ...]]:
+    return [(c.kind, c.field, c.kept, c.kept_by, c.lost, c.lost_by) for c in one.conflicts()]
+
+
+def test_every_value_arrives_as_it_was_written() -> None:
+    """That holds for deltas and snapshots, and no caller shares an object with the plan."""
+    ada, bob = pair()
+    free = {"a/b.😀": [1, 1.0, True, None, 2**63, "\x00\n\u2028"]}
+    values: dict[str, Any] = {
+        "title": "計画",
+        "description": "é😀\n",
+        "status": "done",
+        "assignee": "bob",
+    }
+    values |= {"progress": 2.5, "priority": "high", "labels": ["ü"], "task": "t", "fields": free}
+    ada.plan.add("all", estimate="90m", **values).fields["a/b.😀"].clear()
+    exchange(ada, bob)
+
+    for one in (ada, bob, new_replica("cy", snapshot=bob.snapshot())):
+        found = one.plan["all"].to_dict()
+        assert repr({name: found[name] for name in values}) == repr(values)
+        assert found["estimate"] == 5400
+
+
+@pytest.mark.parametrize("batch", [1, 2, 3, 7])
+def test_replicas_of_a_process_get_each_edit_once(batch: int) -> None:
+    """They share what is decoded; large deltas and texts between the others are not shared."""
+    ada, bob = new_replica("ada"), new_replica("bob")
+    deltas = []
+    for number, size in enumerate([1, 5000, 1, 1, 5000, 1, 1]):
+        ada.plan.add(f"t{number}", fields={"f": "x" * size}, description="text" * (number == 3))
+        ada.plan.counter("c").add(1)
+        deltas += send(ada)
+    for delta in deltas[:-1]:
+        bob.merge([delta])
+    cy = new_replica("cy")
+
+    for start in range(0, len(deltas), batch):
+        assert cy.merge(deltas[: start + batch]) == 0
+
+    assert cy.generation.log == ada.generation.log
+    assert cy.digest() == ada.digest()
+
+
+def test_replicas_of_a_process_may_know_different_parts_of_a_delta() -> None:
+    """What one has decoded of a delta is not all that the next one needs, or is more."""
+    ada, deltas = new_replica("ada"), []
+    for _ in range(3):
+        ada.plan.counter("c").add(1)
+        deltas += send(ada)
+
+    for number, known in enumerate((1, 0, 2, 1, 3)):
+        other = new_replica(f"r{number}")
+        other.merge(deltas[:known])
+        other.merge([ada.full_delta()])
+
+        assert other.generation.log == ada.generation.log
+
+
+@pytest.mark.parametrize("trimmed", [False, True])
+def test_shared_values_merge(*, trimmed: bool) -> None:
+    """An addition wins over a removal, amounts add up exactly, and keys are independent."""
+    ada, bob = pair()
+    ada.plan.set("s").add("x")
+    ada.plan.map("m")["old"] = 0
+    exchange(ada, bob)
+    ada.plan.set("s").add("x")
+    bob.plan.set("s").discard("x")
+    del bob.plan.map("m")["old"]
+    for one, amount in ((ada, 0.1), (bob, 0.2)):
+        one.plan.counter("c").add(amount)
+        one.plan.map("m")[one.me] = amount
+        one.plan.register("r").set(one.me)
+    if trimmed:
+        trim(ada, bob)
+    exchange(ada, bob)
+
+    assert (set(ada.plan.set("s")), ada.plan.counter("c").value) == ({"x"}, 0.3)
+    assert ada.plan.map("m") == {"ada": 0.1, "bob": 0.2}
+    assert [one.kept for one in ada.conflicts()] == [ada.plan.register("r").get()]
+    assert ada.plan.ids() == ["docs"]
+
+
+def test_two_edit_one_text() -> None:
+    """Giving a whole description edits only the words that differ."""
+    ada, bob = pair()
+    ada.plan["docs"].update(description="😀 two 3")
+    bob.plan["docs"].text.insert(5, "w")
+    exchange(ada, bob)
+
+    assert (ada.plan["docs"].description, ada.conflicts()) == ("😀 twwo 3", [])
+
+
+@pytest.mark.parametrize(("window_ms", "expected"), [(0, 0), (1, 1)])
+def test_only_writes_within_the_window_conflict(window_ms: int, expected: int) -> None:
+    """These are 1 ms apart. Equal values never conflict."""
+    ada, bob = pair(window_ms=window_ms)
+    for one in (ada, bob):
+        one.plan["docs"].update(assignee=one.me, status="running")
+    exchange(ada, bob)
+
+    assert [one.field for one in bob.take_conflicts()] == ["assignee"] * expected
+
+
+def test_an_edit_of_a_removed_item_is_a_conflict() -> None:
+    """The item stays removed, and starts empty when it is added again."""
+    ada, bob = pair()
+    ada.plan.remove("docs")
+    bob.plan["docs"].update(progress=4)
+    bob.plan["docs"].update(status="done")
+    bob.plan["docs"].labels.add("late")
+    bob.plan["docs"].counter("n").add()
+    exchange(ada, bob)
+
+    assert sides(bob)[1] == ("concurrent-write", "status", None, "ada", "done", "bob")
+    assert bob.plan.add("docs").to_dict() == new_replica("cy").plan.add("docs").to_dict()
+
+
+def test_only_unchanged_fields_are_repeated_after_a_trim() -> None:
+    """An old progress of 40 must not replace 70. A field that was set back has changed too."""
+    ada, bob = pair()
+    bob.plan["docs"].update(progress=40, assignee="bob", title="Mine")
+    bob.plan["docs"].text.delete(8, 5)
+    ada.plan["docs"].update(progress=70, title="Other", description="short")
+    ada.plan["docs"].update(title="Write the guide")
+    trim(ada)
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert (ada.plan["docs"].progress, ada.plan["docs"].assignee) == (70, "bob")
+    assert sides(ada) == [
+        ("not-repeated", "progress", 70, "ada", 40, "bob"),
+        ("not-repeated", "title", "Write the guide", "ada", "Mine", "bob"),
+        ("not-repeated", "description", "short", "ada", [[8, 5, ""]], "bob"),
+    ]
+
+
+def test_a_late_acknowledgement_does_not_cover_a_repeated_edit() -> None:
+    """It is about a generation that has ended."""
+    ada, bob = pair()
+    bob.plan.counter("n").add()
+    batch = bob.outgoing()
+    trim(ada, bob)
+    assert batch
+    bob.acknowledge(batch.upto)
+
+    assert (bob.unsent, ada.merge([batch.data])) == (1, 1)
+
+
+def test_a_forgotten_writer_counts_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody knows whether the 10 has arrived, so it is reported instead of repeated."""
+    monkeypatch.setattr(generation, "WRITERS_KEPT", 1)
+    ada, bob = pair()
+    bob.plan.counter("n").add(1)
+    exchange(ada, bob)
+    bob.plan.counter("n").add(10)
+    batch = bob.outgoing()
+    assert batch
+    ada.merge([batch.data])
+    bob.plan.counter("n").add(100)
+    trim(ada)
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert (ada.plan.counter("n").value, [one.lost for one in ada.conflicts()]) == (111, [10])
+
+
+def test_changes_that_a_trim_has_covered_are_still_reported() -> None:
+    """A watcher that was away learns of new and removed items, once."""
+    ada, bob = pair()
+    ada.plan.map("m")["k"] = 1
+    exchange(ada, bob)
+    bob.take_changes()
+    ada.plan.add("new")
+    ada.plan.remove("docs")
+    del ada.plan.map("m")["k"]
+    trim(ada, bob)
+    trim(ada, bob)
+
+    found = [(one.item, one.action) for one in bob.take_changes()]
+    assert found == [("new", "set"), ("docs", "unset"), ("map/m", "unset")]
+
+
+def test_a_stale_read_marks_all_that_depends_on_it() -> None:
+    """The cascade survives a trim and a cycle, and ends when the read is declared again."""
+    ada, bob = pair()
+    bob.plan.add("b")
+    bob.plan.add("c", reads=["b"])
+    bob.plan["b"].update(reads=["docs/status", "c"])
+    bob.plan.add("other", reads=["docs/title"])
+    ada.plan["docs"].update(status="blocked")
+    exchange(ada, bob)
+    trim(ada, bob)
+
+    assert [item.id for item in ada.plan if item.stale] == ["b", "c"]
+    assert sides(ada)[0] == ("stale-read", "status", "blocked", "ada", None, "bob")
+    assert ada.take_conflicts() == bob.take_conflicts()
+    bob.plan["b"].update(reads=["docs/status"])
+    assert bob.conflicts() == []
+
+
+def test_similar_titles_are_a_hint() -> None:
+    """Other numbers, or opposites, make titles different however many words they share."""
+    ada, bob = pair()
+    long = "the old billing export service cluster in Europe tonight"
+    for number, title in enumerate(["Step 1", "Step 2", f"Start {long}", f"Stop {long}"]):
+        bob.plan.add(f"i{number}", title=title)
+    bob.plan.add("copy", title="write guides")
+    exchange(ada, bob)
+
+    assert [(c.kind, c.item, c.other) for c in ada.take_conflicts()] == [
+        ("similar", "copy", "docs")
+    ]
+    bob.plan.remove("copy")
+    trim(bob, ada)
+    assert ada.conflicts() == []
+
+
+def test_the_past_can_be_read_back_to_the_last_trim() -> None:
+    """The latest history survives the trim, and later edits come after it."""
+    ada, bob = pair()
+    for progress in range(1, 31):
+        ada.plan["docs"].update(progress=progress, description=str(progress))
+    past = ada.plan.at(datetime.fromtimestamp(NOW_MS / 1000 + 0.002, UTC))["docs"]
+
+    assert (past.progress, past.description, len(ada.plan.at(0))) == (2, "2", 0)
+    trim(ada, bob)
+    bob.plan["docs"].update(status="done")
+    history = bob.plan.history("docs")
+    assert [one.value for one in history if one.field == "progress"] == list(range(21, 31))
+    assert bob.plan.compare(history[-1], history[0]) == "after"
+    with raises_code("log-trimmed", match=str((NOW_MS + 30) / 1000)):
+        bob.plan.at(NOW_MS / 1000)
+
+
+def test_one_field_travels_in_200_bytes() -> None:
+    """That is also less than a tenth of the snapshot of 100 items."""
+    ada, bob = pair()
+    for number in range(100):
+        ada.plan.add(f"item-{number}", title=f"Part {number}", progress=number, labels=["a"])
+    exchange(ada, bob)
+    bob.plan["item-50"].update(status="running")
+
+    assert len(send(bob)[0]) <= min(200, len(ada.snapshot()) / 10)
+
+
+def test_trims_keep_memory_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Removed items, labels and keys leave nothing behind, even if nobody takes the changes."""
+    monkeypatch.setattr(replica, "RECENT_MAX", 20)
+    ada, bob = pair()
+    sizes = []
+    for turn in range(7):
+        for name in map(str, range(turn * 50, turn * 50 + 50)):
+            ada.plan.remove(ada.plan.add(name, description=name).id)
+            ada.plan["docs"].update(labels=[name], fields={name: 1}, description=name)
+            del ada.plan["docs"].fields[name]
+        exchange(ada, bob)
+        sizes.append((len(trim(ada, bob)), objects_of(ada) + objects_of(bob)))
+
+    assert all(last <= 1.1 * early for early, last in zip(sizes[2], sizes[-1], strict=True))
+
+
+def objects_of(root: object) -> int:
+    seen, level = set[int](), [root]
+    while level:
+        seen.update(map(id, level))
+        found = {id(one): one for one in gc.get_referents(*level) if id(one) not in seen}
+        level = [one for one in found.values() if not (callable(one) or isinstance(one, type(sys)))]
+    return len(seen)
+
+
+def test_threads_edit_while_the_plan_is_trimmed() -> None:
+    """Handles stay valid, and no amount is lost or doubled."""
+    ada = new_replica("ada")
+    counter = ada.plan.counter("n")
+    with ThreadPoolExecutor(3) as pool:
+        edits = [pool.submit(counter.add) for _ in range(300)]
+        for edit in edits[::30]:
+            edit.result()
+            trim(ada)
+
+    assert counter.value == 300
+
+
+def test_damage_to_any_byte_of_a_delta_is_found() -> None:
+    """The intact delta in the same batch is applied."""
+    ada, bob = pair()
+    ada.plan["docs"].update(status="done")
+    (good,) = send(ada)
+    bad = [good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :] for at in range(len(good))]
+
+    assert bob.merge([*bad, good, b"", good[:-1]]) == len(bad) + 2
+    assert bob.digest() == ada.digest()
+
+
+def test_an_invalid_edit_harms_only_itself() -> None:
+    """It is inside a valid delta, and the edits that depend on it still apply."""
+    ada, bob = pair()
+    writes = ['"progress","set","x"', '"counters.n","increment",NaN', '"title","set","\\ud800"']
+    writes += ['"labels","add","x",[[]]', '"x","conflict",1', "1,[]", '"labels","discard","x",1']
+    texts = ["", "[" * 9999, "{}", *(f'["w",1,"eve",0,["docs",{one}]]' for one in writes)]
+    for text in texts:
+        ada.generation.document.commit(text, 0)
+    ada.plan["docs"].update(status="done")
+
+    assert bob.merge(send(ada)) == len(texts)
+    assert (bob.digest(), bob.conflicts()) == (ada.digest(), [])
+
+
+@pytest.mark.has_long_form
+@pytest.mark.integration
+def test_forged_deltas_do_not_stop_a_replica() -> None:
+    """They pass both checksums, so they reach the native decoder."""
+    runs = 3000 if FULL else 150
+    command = [sys.executable, "-m", "tests.coordination.plans.fuzz_deltas", "0", str(runs)]
+    root = Path(__file__).parents[3]
+    done = subprocess.run(command, cwd=root, capture_output=True, timeout=300, check=False)
+
+    assert done.returncode == 0, done.stderr[-2000:]
+    assert runs / 2 < int(done.stdout) < runs
+
+
+@pytest.mark.parametrize("writes_text", [True, False])
+@pytest.mark.parametrize("claim", ["follows", "follows and repeats", "is"])
+def test_a_delta_that_names_future_edits_of_a_replica_harms_only_itself(
+    claim: str, *, writes_text: bool
+) -> None:
+    """While such a delta waits, loro takes no edit of that peer, but ada must go on editing.
+
+    bob must not apply it when ada has made that many edits, and no honest edit may be lost.
+    """
+    (ada, bob), (twin, _), eve = pair(), pair(), new_replica("eve")  # twin has the peer of ada
+    peer, eves_peer = twin.generation.document.peer, eve.generation.document.peer
+    known = twin.generation.document.clock()
+    for _ in range(5):
+        twin.plan.counter("forged").add(1)
+    last = twin.generation.next_counter
+    eve.merge([twin.full_delta()])
+    eve.plan["docs"].update(status="forged")
+    since, until = {
+        "follows": ({}, {eves_peer: 1}),
+        "follows and repeats": ({}, {eves_peer: 1, **known}),
+        "is": ({peer: last - 1}, {peer: last}),
+    }[claim]
+    forged = eve.generation.delta(since, until)
+    counter = bob.plan.counter("n")
+    counter.add(100)
+    late = send(bob)
+    counter.add(100)
+    ada.plan.counter("n").add(1)  # unsent when the forged delta arrives
+    ada.merge([forged, *send(bob)])
+    bob.merge([forged])
+
+    if writes_text:
+        ada.plan["docs"].text.append("!")
+    for _ in range(10):
+        ada.plan.counter("n").add(1)
+    ada.merge(late)
+    assert ada.plan.counter("n").value == 211
+    ada.rebase(None, [bob.full_delta(), forged])  # as after a lost connection
+    exchange(ada, bob)
+    counter.add(100)
+    exchange(ada, bob)
+
+    assert ada.plan.counter("n").value == counter.value == 311
+    assert bob.plan["docs"].description == "one two three" + "!" * writes_text
+    assert bob.plan["docs"].status != "forged"
+    assert new_replica("new", snapshot=ada.snapshot()).plan.to_dict() == bob.plan.to_dict()
+
+
+def test_a_damaged_snapshot_changes_nothing() -> None:
+    """One bad item in an intact snapshot harms only itself."""
+    ada, bob = pair()
+    data = ada.snapshot()
+    base = read_snapshot(data)
+    for bad in (data[:-1], data[:50] + data[51:], b"x", replace(base, texts=b"loro").pack()):
+        with pytest.raises(UnrecognizedData, match="damaged"):
+            bob.rebase(bad)
+
+    assert bob.digest() == ada.digest()
+    bob.rebase(replace(base, lines={"bad": b"[[1]]", **base.lines}).pack())
+    assert ("bad" in bob.plan, bob.plan.to_dict()) == (False, ada.plan.to_dict())
+
+
+def test_the_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error says what to install."""
+    monkeypatch.setitem(sys.modules, "loro", None)
+
+    with pytest.raises(InvalidSetting, match=r"coordq\[plans\]"):
+        new_replica("ada")
+
+
+def update(**values: Any) -> Callable[[PlanView], object]:
+    return lambda plan: plan["docs"].update(role="valid", **values)
+
+
+EDIT = "invalid-plan-edit"
+BAD_INPUTS = [
+    (lambda plan: plan.add("a/b"), "invalid-name", "item name 'a/b'"),
+    (lambda plan: plan.add("docs"), EDIT, "already"),
+    (lambda plan: plan.remove("no"), "plan-item-not-found", "no item 'no'"),
+    (lambda plan: plan.history([]), "plan-item-not-found", "no item []"),
+    (lambda plan: plan.map(1), "invalid-name", "not text"),
+    (lambda plan: plan.set("s").add([]), EDIT, "1 to 200 characters"),
+    (lambda plan: plan.counter("n").add(float("nan")), EDIT, "2**53"),
+    (lambda plan: plan.counter("n").add(10**5000), EDIT, "this int"),
+    (lambda plan: plan.register("r").set({1: 2}), EDIT, "text as keys"),
+    (lambda plan: plan["docs"].text.delete(10, 4), EDIT, "within its 13 characters"),
+    (lambda plan: plan.at(NOW_MS), "invalid-time", "seconds since 1970"),
+    (lambda plan: plan.at("noon"), "invalid-time", "datetime"),
+    (lambda plan: plan.at(0).add("x"), EDIT, "shows the past"),
+    (lambda plan: plan.compare(1, 2), "invalid-input", "two changes"),
+    (update(staus="done"), EDIT, "did you mean 'status'"),
+    (update(progress=101), EDIT, "0 to 100"),
+    (update(progress=True), EDIT, "0 to 100"),
+    (update(priority="urgent"), EDIT, "critical, high"),
+    (update(estimate="soon"), EDIT, "duration"),
+    (update(title="x" * 1001), EDIT, "1,000 characters"),
+    (update(description="\ud800"), EDIT, "valid text"),
+    (update(description="x" * 2**20), "payload-too-large", "262,144"),
+    (update(labels="abc"), EDIT, "list of texts"),
+    (update(fields={"a": b""}), EDIT, "JSON"),
+    (update(fields={"": 1}), EDIT, "a key of"),
+    (update(reads=["no"]), "plan-item-not-found", "no item 'no'"),
+    (update(reads=["docs"]), EDIT, "another item"),
+]
+
+
+@pytest.mark.parametrize(("call", "code", "message"), BAD_INPUTS)
+def test_bad_input_changes_nothing(call: Any, code: str, message: str) -> None:
+    """Not even the valid part of the edit is made."""
+    ada, bob = pair()
+    with pytest.raises(CoordqError) as caught:
+        call(ada.plan)
+
+    assert caught.value.code == code
+    assert message in caught.value.message
+    assert (ada.unsent, ada.digest()) == (0, bob.digest())

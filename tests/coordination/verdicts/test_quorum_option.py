@@ -1,0 +1,90 @@
+"""Mistakes in a quorum or a judge handler are refused where they are made."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordq import Agent, CoordqError, Quorum, TaskOptions
+from coordq.coordination.verdicts.model import is_answer, to_dissent_views
+from coordq.coordination.verdicts.protocol.vote_tally import Dissent
+from coordq.work.tasks.options import make_template
+
+
+@pytest.mark.parametrize(
+    ("quorum", "code", "words"),
+    [
+        ({"faults": 0}, "invalid-option", "faults=0"),
+        ({"faults": True}, "invalid-option", "faults=True"),
+        ({"faults": 1.5}, "invalid-option", "faults=1.5"),
+        ({"agree": "most"}, "invalid-option", "use 'equal' or 'judge'"),
+        ({"group": "a/*"}, "invalid-name", "a/*"),
+        ({"timeout": 0}, "invalid-time", "seconds from 0.01"),
+        ({"timeout": "2d"}, "invalid-time", "to 86400"),
+        ({"view_timeout": float("nan")}, "invalid-time", "view_timeout=nan"),
+        ({"grace": "soon"}, "invalid-time", "grace='soon'"),
+        ({"fault": 1}, "invalid-option", "some of faults, agree"),
+        (3, "invalid-option", "give a coordq.Quorum"),
+        (False, "invalid-option", "give a coordq.Quorum"),
+    ],
+)
+def test_a_bad_quorum_is_refused(quorum: Any, code: str, words: str) -> None:
+    """None of them makes an ordinary task."""
+    with pytest.raises(CoordqError) as raised:
+        Quorum.from_json(quorum)
+
+    assert raised.value.code == code
+    assert words in raised.value.message
+
+
+def test_bad_definitions_are_refused() -> None:
+    """A quorum in a definition would not hold for producers that only know the name."""
+    agent: Any = Agent("ann")
+
+    def review(patch: str) -> None: ...
+    def grade(answer: str) -> None: ...
+
+    agent.task(review)
+    agent.task(grade)
+    agent.task(name="judged")(review)
+    agent.judge("judged")(grade)
+    mistakes: list[tuple[Any, str]] = [
+        (lambda: agent.task(quorum=Quorum()), "use client.verdicts.enqueue"),
+        (lambda: agent.judge("other"), "has no task 'other'"),
+        (lambda: agent.judge(grade), "name it as in"),
+        (lambda: agent.judge("grade"), "rename the parameter"),
+        (lambda: agent.judge("review")(review), "needs a parameter `answer`"),
+        (lambda: agent.judge("judged")(grade), "already"),
+    ]
+    for mistake, words in mistakes:
+        with pytest.raises(CoordqError, match=words) as raised:
+            mistake()
+        assert raised.value.code == "invalid-agent"
+    with pytest.raises(CoordqError, match="choose a worker"):
+        Quorum().as_task("review", role="critic")
+
+
+def test_a_plain_task_is_no_duplicate_of_a_judged_one() -> None:
+    """Or its unique key would hand the caller the answer of one worker."""
+    judged = [Quorum().as_task(name, unique="k") for name in ("job", "other")]
+    tasks = [("job", {"unique": "k"}), *judged]
+
+    keys = {make_template(name, TaskOptions(**options)).spec.unique for name, options in tasks}
+
+    assert len(keys) == 3
+
+
+def test_a_liar_cannot_make_a_result_that_cannot_be_stored() -> None:
+    """Such values are rejected as proposals, and left out of the dissent."""
+    for value in (
+        b"",
+        b"\xff",
+        b"NaN",
+        b"1e999",
+        b'"\\ud800"',
+        b"[" * 200 + b"]" * 200,
+        b"9" * 5000,
+    ):
+        assert not is_answer(value)
+        assert to_dissent_views((Dissent("eve", "answered", 0, value),))[0].value is None

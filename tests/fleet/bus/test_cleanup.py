@@ -1,0 +1,177 @@
+"""Cleanup of groups, consumers and channels."""
+
+from __future__ import annotations
+
+from coordq.fleet.bus import keys
+from coordq.fleet.bus.calls.consumer_group import RemovedGroup, unsubscribe
+from coordq.work.tasks.events.model import read_entry
+from tests.fleet.bus.bus_shard import BusShard
+
+MINUTE_MS = 60_000
+DAY_MS = 86_400_000
+
+
+def test_a_removed_group_releases_its_messages(bus: BusShard) -> None:
+    """The other group loses nothing."""
+    bus.new_group("g", "t.*")
+    bus.new_group("h", "t.*")
+    bus.publish("t.x", *range(30))
+    bus.ack(*bus.receive("g", want=10).entries)
+    bus.receive("g", want=5)
+    bus.run(unsubscribe(0, "g"))
+
+    assert bus.removed_groups() == [RemovedGroup("g", "unsubscribed", 20)]
+    assert bus.count_messages("t.x") == 30
+    assert bus.receive_bodies("h") == list(range(30))
+
+
+def test_many_messages_are_released_page_by_page(bus: BusShard) -> None:
+    """Each call is short."""
+    bus.new_group("g", "t.*")
+    for _ in range(3):
+        bus.publish("t.x", *range(400))
+    bus.run(unsubscribe(0, "g"))
+
+    pages = bus.cleanup()
+
+    assert max(page.released_messages for page in pages) <= 200
+    assert sum(page.released_messages for page in pages) == 1200
+    assert bus.channel("t.x") is None
+
+
+def test_new_messages_do_not_count_for_a_removed_group(bus: BusShard) -> None:
+    """They do not keep an unused channel either."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.run(unsubscribe(0, "g"))
+
+    assert bus.publish("t.x", 2)[0].receivers == 0
+    bus.new_group("h", "t.*")
+    assert bus.publish("t.x", 3)[0].receivers == 1
+    assert bus.removed_groups() == [RemovedGroup("g", "unsubscribed", 2)]
+    assert bus.receive_bodies("h") == [3]
+
+
+def test_a_group_that_returns_before_the_cleanup_keeps_its_messages(bus: BusShard) -> None:
+    """Its removal has not started."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.run(unsubscribe(0, "g"))
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 2)
+
+    assert bus.removed_groups() == []
+    assert bus.receive_bodies("g") == [1, 2]
+
+
+def test_a_removed_pattern_releases_its_topic(bus: BusShard) -> None:
+    """Other topics stay."""
+    bus.new_group("g", "a.*", "b.*")
+    bus.publish("a.x", 1)
+    bus.publish("b.x", 2)
+    bus.new_group("g", "b.*")
+    bus.cleanup()
+
+    assert bus.channel("a.x") is None
+    assert bus.receive_bodies("g") == [2]
+
+
+def test_an_ephemeral_group_is_removed_a_minute_after_its_consumer(bus: BusShard) -> None:
+    """Also after a crash."""
+    bus.new_group("g", "t.*", ephemeral=True)
+    bus.publish("t.x", 1)
+    bus.receive("g")
+    assert bus.removed_groups() == []
+    bus.pass_time(2 * MINUTE_MS)
+
+    assert bus.removed_groups() == [RemovedGroup("g", "ephemeral", 1)]
+
+
+def test_an_abandoned_group_is_removed(bus: BusShard) -> None:
+    """An event reports it, and publishers continue."""
+    bus.new_group("g", "t.*", abandon=3600)
+    bus.new_group("h", "t.*")
+    bus.set_capacity("t.*", 2)
+    bus.publish("t.x", 1, 2)
+    bus.ack(*bus.receive("h").entries)
+    assert bus.publish("t.x", 3)[0].full
+    bus.pass_time(7_200_000)
+
+    assert bus.removed_groups() == [RemovedGroup("g", "abandoned", 2)]
+    assert not bus.publish("t.x", 4)[0].full
+    result = [
+        (event.kind, event.subject, event.detail)
+        for entry in bus.execute("XRANGE", f"{bus.root}events", "-", "+")
+        for event in read_entry(0, entry)
+    ]
+    assert result == [("bus-group-dropped", "g", "abandoned 2")]
+
+
+def test_a_group_without_messages_is_kept(bus: BusShard) -> None:
+    """However long it has no consumer."""
+    bus.new_group("g", "t.*", abandon=3600)
+    bus.cleanup()
+    bus.pass_time(30 * DAY_MS)
+
+    assert bus.removed_groups() == []
+    assert bus.publish("t.x", 1)[0].receivers == 1
+
+
+def test_a_group_with_an_active_consumer_is_kept(bus: BusShard) -> None:
+    """However slow the consumer is."""
+    bus.new_group("g", "t.*", abandon=1)
+    bus.publish("t.x", 1)
+    for _ in range(3):
+        bus.receive("g", want=0)
+        bus.cleanup()
+        bus.pass_time(30_000)
+
+    assert bus.removed_groups() == []
+    assert bus.receive_bodies("g") == [1]
+
+
+def test_messages_of_a_dead_consumer_are_kept(bus: BusShard) -> None:
+    """Redis deletes pending entries together with a consumer, so it is removed last."""
+    bus.new_group("g", "t.*", visibility=3600)
+    bus.publish("t.x", 1)
+    bus.receive("g", consumer="lost")
+    bus.pass_time(2 * MINUTE_MS)
+    bus.receive("g", consumer="alive", want=0)
+
+    struck = [page.removed_consumers for page in bus.cleanup()]
+    assert sum(struck) == 0
+    assert [each.attempt for each in bus.receive("g", consumer="alive").entries] == [2]
+    struck = [page.removed_consumers for page in bus.cleanup()]
+
+    assert sum(struck) == 1
+    key = keys.stream(bus.root, "nt.x")
+    names = {bytes(fields[1]) for fields in bus.execute("XINFO", "CONSUMERS", key, "g")}
+    assert names == {b"alive"}
+
+
+def test_an_unused_channel_is_removed(bus: BusShard) -> None:
+    """With all its keys. It is created again when it is used."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, priority="low")
+    bus.ack(*bus.receive("g").entries)
+    bus.cleanup()
+    assert bus.channel("t.x") is not None
+    bus.pass_time(700_000)
+
+    bus.cleanup()
+
+    assert [name for name in bus.keys_of_shard() if name.endswith("t.x")] == []
+    bus.publish("t.x", 2)
+    assert bus.receive_bodies("g") == [2]
+
+
+def test_lost_index_entries_are_restored(bus: BusShard) -> None:
+    """Otherwise nobody would receive the messages."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.execute("DEL", keys.unread_index(bus.root, "g"), keys.marker(bus.root, "g"))
+    assert bus.receive_bodies("g") == []
+
+    bus.cleanup()
+
+    assert bus.receive_bodies("g") == [1]

@@ -1,0 +1,124 @@
+"""Tests of the leader's bus janitor, which deletes abandoned groups and idle sessions."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from coordq import Client
+from coordq.engine import keys
+from coordq.engine.async_engine import open_async_engine
+from coordq.errors import StaleEpoch
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.services import PAGE_PAUSE_S, WALK_EVERY_S, BusJanitor
+from coordq.fleet.supervisor.calls import publish_epoch
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.fleet.supervisor.supervisor import services
+from tests.fleet.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
+from tests.raising import raises_code
+
+
+@pytest.fixture
+def bus(client: Client) -> BusShard:
+    """Direct access to the shard of this test."""
+    return BusShard(client.engine)
+
+
+def clean(bus: BusShard, url: str, janitor: BusJanitor, *, epoch: int = 7) -> list[float]:
+    """Run the janitor as the leader until it has seen everything; return all pauses."""
+
+    async def run() -> list[float]:
+        async with await open_async_engine(url, namespace=bus.engine.namespace) as engine:
+            term = LeadershipTerm(engine, name="s", epoch=epoch)
+            pauses = [await janitor.run_on_shard(term, 0)]
+            while pauses[-1] < WALK_EVERY_S:
+                pauses.append(await janitor.run_on_shard(term, 0))
+        return pauses
+
+    return asyncio.run(run())
+
+
+def test_leader_runs_a_bus_janitor() -> None:
+    """Without one, unused channels would stay for ever."""
+    assert "bus-janitor" in [each.name for each in services(SupervisorSettings())]
+
+
+def test_abandoned_group_is_deleted_page_by_page(bus: BusShard, redis_url: str) -> None:
+    """No call may hold Redis for long."""
+    bus.subscribe(ConsumerGroup("g", ("t.*",), abandon_s=60))
+    for _ in range(2):
+        bus.publish("t.x", *range(400))
+    bus.pass_time(120_000)
+    janitor = BusJanitor()
+
+    pauses = clean(bus, redis_url, janitor)
+
+    assert set(pauses[:-1]) == {PAGE_PAUSE_S}
+    assert janitor.stats()["released_messages"] == 800
+    assert janitor.stats()["groups"] == 1
+    assert bus.group_view("g") is None
+
+
+def test_former_leader_deletes_nothing(bus: BusShard, redis_url: str) -> None:
+    """Its successor may have other settings."""
+    bus.run(publish_epoch(0, epoch=9))
+
+    with pytest.raises(StaleEpoch):
+        clean(bus, redis_url, BusJanitor(), epoch=8)
+
+
+def expire(client: Client, *session_ids: str) -> None:
+    """Let the time of these sessions end."""
+    due = lua_key(keys.root(client.namespace, 0), "bus:sessions:due")
+    for session_id in session_ids:
+        client.engine.execute(0, "ZADD", due, "1", session_id)
+
+
+def test_idle_session_is_closed_and_deleted_later(
+    bus: BusShard, client: Client, redis_url: str
+) -> None:
+    """It is deleted after its retention."""
+    session = client.sessions.open("plan")
+    janitor = BusJanitor()
+
+    expire(client, session.id)
+    clean(bus, redis_url, janitor)
+    assert session.get().close_reason == "idle"
+    expire(client, session.id)
+    clean(bus, redis_url, janitor)
+
+    with raises_code("session-not-found"):
+        session.get()
+    stats = janitor.stats()
+    assert (stats["sessions_closed"], stats["sessions_deleted"]) == (1, 1)
+
+
+def test_many_sessions_are_closed_page_by_page(
+    bus: BusShard, client: Client, redis_url: str
+) -> None:
+    """The next page follows after a short pause."""
+    expire(client, *[client.sessions.open("plan").id for _ in range(201)])
+    janitor = BusJanitor()
+
+    assert clean(bus, redis_url, janitor)[0] == PAGE_PAUSE_S
+
+    assert janitor.stats()["sessions_closed"] == 201
+
+
+def test_former_leader_closes_no_session(bus: BusShard, client: Client, redis_url: str) -> None:
+    """Its successor may have other settings."""
+    session = client.sessions.open("plan")
+    expire(client, session.id)
+    bus.run(publish_epoch(0, epoch=9))
+
+    with pytest.raises(StaleEpoch):
+        clean(bus, redis_url, BusJanitor(), epoch=8)
+
+    # `get` would close it itself
+    assert (
+        bus.execute("HGET", lua_key(bus.root, "bus:session:<session_id>", session.id), "state")
+        == b"open"
+    )

@@ -1,0 +1,150 @@
+"""A fleet file becomes command lines that the commands can parse."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from coordq.fleet.spawner.fleet_file import FleetFile, parse_file
+from coordq.fleet.spawner.launch_spec import FleetSettings, LaunchSpec, launch_specs
+from coordq.interfaces.cli.root import cli
+
+ORIGIN = FleetSettings("shop", Path("folder"), log_format="json", log_level="warning")
+WHOLE = """
+zone = "rack-1"
+environment = { LEVEL = "info", A = "1" }
+
+[groups.mail]
+targets = ["./workers", "-odd"]
+queues = ["urgent:3", "mail"]
+min = 0
+max = 8
+processes = 2
+concurrency = 4
+threads = 2
+labels = { gpu = "yes", room = "a=b" }
+heartbeat_interval = "500ms"
+lease = "2s"
+environment = { LEVEL = "debug" }
+limits = { max_rss = 512.5, max_tasks_per_child = 1000000, drain_timeout = "1m", nice = 5 }
+stall = { after = "5s", policy = "kill" }
+restart = { max_restarts = 3, window = "1m", initial_delay = "100ms", max_delay = "5s" }
+autoscale = { scale_up_age = "2s", utilisation = 0.5, cooldown = "1m" }
+
+[supervisor]
+zone = "rack-2"
+lease = "5s"
+on_minority = "continue"
+audit_every = "2m"
+dead_retention = "30d"
+event_retention = "7d"
+stuck_after = "10m"
+health_port = 9000
+health_host = "0.0.0.0"
+"""
+
+
+def file(text: str) -> FleetFile:
+    """Parse a fleet file."""
+    return parse_file(text, Path("fleet.toml"), {})
+
+
+def parsed_options(spec: LaunchSpec) -> dict[str, Any]:
+    """The options as the command parses them."""
+    words = [*spec.command, "--name", f"{spec.name}.1", "--spawner-fds", "5,6", *spec.command_tail]
+    assert words[1:4] == ["-P", "-m", "coordq"]
+    root = click.Context(cli)
+    command = cli.get_command(root, words[4])
+    assert command is not None
+    return command.make_context(words[4], words[5:], parent=root).params
+
+
+def test_all_settings_of_a_group_reach_its_workers() -> None:
+    """As an option of the command, or through the spawner."""
+    mail, _ = launch_specs(file(WHOLE), ORIGIN)
+
+    assert parsed_options(mail) == parsed_options(mail) | {
+        "targets": ("./workers", "-odd"),
+        "name": "shop.mail.1",
+        "queues": (("urgent", 3), ("mail", 1)),
+        "processes": 2,
+        "concurrency": 4,
+        "threads": 2,
+        "zone": "rack-1",
+        "label": (("gpu", "yes"), ("room", "a=b")),
+        "heartbeat_interval": 0.5,
+        "lease": 2.0,
+        "max_tasks_per_child": 1_000_000,
+        "max_rss": 512.5,
+        "drain_timeout": 60.0,
+        "stall_after": 5.0,
+        "stall_policy": "kill",
+        "log_format": "json",
+        "log_level": "warning",
+        "spawner_fds": (5, 6),
+    }
+    assert (mail.size, mail.nice, mail.drain_s, mail.queues) == (0, 5, 60, ("urgent", "mail"))
+    assert mail.scaling_rule is not None
+    assert (
+        mail.scaling_rule.min_workers,
+        mail.scaling_rule.max_workers,
+        mail.scaling_rule.scale_up_age_s,
+    ) == (0, 8, 2)
+    assert (
+        mail.restart_policy.max_restarts,
+        mail.restart_policy.window_s,
+        mail.restart_policy.initial_delay_s,
+    ) == (3, 60, 0.1)
+
+
+def test_all_settings_of_the_supervisor_reach_it() -> None:
+    """It comes last, and there is one."""
+    *_, supervisor = launch_specs(file(WHOLE), ORIGIN)
+
+    assert parsed_options(supervisor) == parsed_options(supervisor) | {
+        "name": "shop.supervisor.1",
+        "zone": "rack-2",
+        "leader_lease": 5.0,
+        "on_minority": "continue",
+        "audit_every": 120.0,
+        "dead_retention": 30 * 86_400.0,
+        "event_retention": 7 * 86_400.0,
+        "stuck_after": 600.0,
+        "health_port": 9000,
+        "health_host": "0.0.0.0",
+    }
+    assert (supervisor.is_supervisor, supervisor.size) == (True, 1)
+    assert supervisor.exclusive, "its port is taken while it runs"
+
+
+def test_missing_settings_are_left_to_the_command() -> None:
+    """So its defaults can change."""
+    (web,) = launch_specs(file("[groups.web]\ntargets = 'x'"), ORIGIN)
+
+    assert {"--lease", "--zone", "--queues", "--label"}.isdisjoint(web.command)
+
+
+def test_environments_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The group overrides the file, which overrides our own; our options are not passed on."""
+    monkeypatch.setenv("COORDQ_WORKER_HEALTH_PORT", "8070")
+    monkeypatch.setenv("COORDQ_DEBUG", "1")
+    monkeypatch.setenv("LEVEL", "ours")
+    (mail, supervisor) = launch_specs(file(WHOLE), ORIGIN)
+
+    assert (mail.environment["LEVEL"], mail.environment["A"]) == ("debug", "1")
+    assert supervisor.environment["LEVEL"] == "info"
+    assert mail.environment["COORDQ_DEBUG"] == "1"
+    assert "COORDQ_WORKER_HEALTH_PORT" not in mail.environment, "one port for all would be refused"
+
+
+def test_the_url_is_not_on_the_command_line() -> None:
+    """Everybody on the machine could read its password there."""
+    origin = FleetSettings("shop", Path(), url="redis://:s3cret@db", namespace="prod")
+    (web,) = launch_specs(file("[groups.web]\ntargets = 'x'"), origin)
+
+    assert "s3cret" not in " ".join([*web.command, *web.command_tail])
+    assert web.environment["COORDQ_URL"] == "redis://:s3cret@db"
+    assert web.environment["COORDQ_NAMESPACE"] == "prod"

@@ -1,0 +1,104 @@
+"""Tests that the output of workers reaches the terminal, each line with the worker's name."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from typing import Literal
+
+import pytest
+
+from coordq.fleet.spawner.managed_process import LINE_MAX, LogRelay
+
+Capture = pytest.CaptureFixture[str]
+
+
+def relayed(*pieces: bytes, form: Literal["text", "json"] = "text") -> None:
+    """Write the pieces to a relay, and close it."""
+    reading, writing = os.pipe()
+
+    async def write() -> None:
+        relay = LogRelay(reading, mark="web.1", form=form)
+        for piece in pieces:
+            await asyncio.to_thread(os.write, writing, piece)
+            await asyncio.sleep(0)
+        os.close(writing)
+        relay.close()
+
+    asyncio.run(write())
+
+
+def write_all(fd: int, text: bytes) -> None:
+    """Write all bytes, also if a signal interrupts a write."""
+    while text:
+        text = text[os.write(fd, text) :]
+
+
+def test_each_line_has_a_prefix(capfd: Capture) -> None:
+    """Also a line that arrives in pieces, and a last line without a newline."""
+    relayed(b"one\ntw", b"o\n\nla", b"st")
+
+    assert capfd.readouterr().err == "web.1 | one\nweb.1 | two\nweb.1 | \nweb.1 | last\n"
+
+
+def test_very_long_line_is_relayed_in_pieces(capfd: Capture) -> None:
+    """Output without newlines must not fill the memory."""
+    relayed(*[b"x" * 50_000] * 3)
+    lines = capfd.readouterr().err.splitlines()
+
+    assert "".join(line.removeprefix("web.1 | ") for line in lines) == "x" * 150_000
+    assert max(map(len, lines)) < LINE_MAX + 65_536 + 20
+
+
+def test_spurious_wakeup_does_not_end_the_relay(capfd: Capture) -> None:
+    """Writers would block as soon as the pipe is full."""
+    reading, writing = os.pipe()
+
+    async def write() -> None:
+        relay = LogRelay(reading, mark="web.1", form="text")
+        relay._on_readable()
+        await asyncio.to_thread(write_all, writing, b"x\n" * 100_000)
+        os.close(writing)
+        relay.close()
+
+    asyncio.run(write())
+    assert capfd.readouterr().err.count("web.1 | x\n") == 100_000
+
+
+def test_all_lines_are_json_with_the_json_format(capfd: Capture) -> None:
+    """Objects are passed through; other output becomes the message of an object."""
+    relayed(b'{"level": "info"}\nsaid by a handler\n\xff\n', form="json")
+    entries = [json.loads(line) for line in capfd.readouterr().err.splitlines()]
+
+    assert entries == [
+        {"level": "info"},
+        {"worker": "web.1", "message": "said by a handler"},
+        {"worker": "web.1", "message": "\\xff"},
+    ]
+
+
+def test_closed_terminal_does_not_stop_the_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise workers would block when they print."""
+    reading, writing = os.pipe()
+    closed = os.fdopen(os.dup(2), "w")
+    closed.close()
+    monkeypatch.setattr("sys.stderr", closed)
+
+    async def write() -> None:
+        relay = LogRelay(reading, mark="web.1", form="text")
+        await asyncio.to_thread(write_all, writing, b"x\n" * 200_000)
+        os.close(writing)
+        relay.close()
+
+    asyncio.run(write())
+
+
+def test_printed_control_characters_are_escaped(capfd: Capture) -> None:
+    """A carriage return would overwrite the worker's name; a brace does not make a line JSON."""
+    relayed(b"a\r\x1b[2J\n")
+    relayed(b"{\x1b\n", form="json")
+    text, entry = capfd.readouterr().err.splitlines()
+
+    assert text == "web.1 | a\\r\\x1b[2J"
+    assert json.loads(entry)["message"] == "{\x1b"

@@ -1,0 +1,177 @@
+"""The failure detector over simulated partitions: detection, read-only mode, healing."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq.fleet.supervisor.membership.failure_detector import FailureDetector
+from coordq.fleet.supervisor.membership.member_list import FleetPolicy
+from tests.fleet.supervisor.membership.simulated_fleet import SimulatedFleet
+
+
+def test_a_silent_zone_is_one_event() -> None:
+    """It is one cause, not five crashes, and its workers stay members."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(5, "a")
+    cut_off = fleet.add_workers(5, "b")
+    fleet.pass_time(20_000)
+
+    fleet.kill(*cut_off)
+    fleet.pass_time(120_000)
+
+    assert fleet.kinds("partition-detected", "worker-dead") == ["partition-detected"]
+    assert "5 of 5 workers" in fleet.detail("partition-detected")
+    assert fleet.found.quorum.known == 10
+    assert fleet.found.quorum.reachable == 5
+
+
+def test_a_partition_heals_with_one_report() -> None:
+    """It says who returned, and for how long they were cut off."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(5, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(30_000)
+    for worker in cut_off:
+        worker.lost = 2
+    fleet.resume(*cut_off)
+
+    while not fleet.found.healed_partitions:
+        fleet.pass_time(50)
+
+    (partition,) = fleet.found.healed_partitions
+    assert partition.returned == {worker.name: 2 for worker in cut_off}
+    assert partition.crashed == []
+    assert fleet.kinds("worker-rejoined") == ["worker-rejoined"] * 3
+    assert not fleet.detector.state.partitions
+
+
+def test_a_worker_that_does_not_return_with_its_zone_has_crashed() -> None:
+    """The report waits for it, but not for ever."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(5, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(30_000)
+    fleet.resume(*cut_off[:2])
+
+    while not fleet.found.healed_partitions:
+        fleet.pass_time(50)
+
+    assert fleet.found.healed_partitions[0].crashed == [cut_off[2].name]
+    assert fleet.kinds_about([cut_off[2]])[-1] == "worker-dead"
+
+
+def test_a_partition_outlives_its_leader() -> None:
+    """The next leader neither reports it again nor forgets it."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(3, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(20_000)
+
+    fleet.change_leader()
+    fleet.pass_time(20_000)
+    fleet.resume(*cut_off)
+    fleet.pass_time(1_000)
+    while not fleet.found.healed_partitions and fleet.detector.state.partitions:
+        fleet.pass_time(50)
+
+    assert fleet.kinds("partition-detected") == ["partition-detected"]
+    assert fleet.kinds("worker-rejoined") == ["worker-rejoined"] * 3
+
+
+def is_read_only(fleet: SimulatedFleet) -> bool:
+    """Whether the leader has made the fleet read-only."""
+    return fleet.detector.state.read_only
+
+
+def fleet_in_minority(**options: object) -> SimulatedFleet:
+    """A fleet of which more than half is cut off."""
+    fleet = SimulatedFleet(FailureDetector(**options))  # type: ignore[arg-type]
+    fleet.detector.set_server("one", replicated=options.get("on_minority") == "auto")
+    fleet.add_workers(2, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(15_000)
+    return fleet
+
+
+def test_a_minority_becomes_read_only_and_writable_again() -> None:
+    """Most of the fleet may be working elsewhere; the event has the numbers."""
+    fleet = fleet_in_minority(on_minority="auto")
+
+    assert is_read_only(fleet)
+    assert "2 of 5 known workers can be reached, fewer than the majority of 3" in fleet.detail(
+        "read-only"
+    )
+
+    fleet.resume(*(worker for worker in fleet.workers.values() if worker.zone == "b"))
+    fleet.pass_time(5_000)
+    assert not is_read_only(fleet)
+    assert fleet.kinds("read-only", "writable") == ["read-only", "writable"]
+
+
+def test_a_primary_that_was_cut_off_with_its_fleet_becomes_read_only() -> None:
+    """Its replicas are on the other side: what counts is that it had some before."""
+    fleet = SimulatedFleet(FailureDetector(on_minority="auto"))
+    fleet.detector.set_server("one", replicated=True)
+    fleet.add_workers(2, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    while not fleet.detector.state.partitions:
+        fleet.pass_time(50)
+    fleet.detector.set_server("one", replicated=False)
+
+    fleet.pass_time(1_000)
+
+    assert fleet.detector.state.read_only
+
+
+@pytest.mark.parametrize("options", ["continue", "one redis"])
+def test_a_minority_stays_writable_where_read_only_protects_nothing(options: str) -> None:
+    """The operator says so, or there is only one Redis."""
+    fleet = SimulatedFleet(
+        FailureDetector(on_minority="continue" if options == "continue" else "auto")
+    )
+    fleet.detector.set_server("one", replicated=options == "continue")
+    fleet.add_workers(2, "a")
+    cut_off = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(15_000)
+
+    assert fleet.found.quorum.minority
+    assert not fleet.detector.state.read_only
+
+
+def test_an_operator_keeps_the_fleet_writable_until_it_is_complete() -> None:
+    """After that the leader decides again."""
+    fleet = fleet_in_minority(on_minority="read-only")
+
+    fleet.policy = FleetPolicy(writable=True)
+    fleet.pass_time(2_000)
+    assert not fleet.detector.state.read_only
+    assert not fleet.found.complete, "not yet"
+
+    fleet.resume(*(worker for worker in fleet.workers.values() if worker.zone == "b"))
+    fleet.pass_time(10_000)
+    assert fleet.found.complete
+
+
+def test_an_expected_size_makes_a_small_fleet_a_minority() -> None:
+    """Also after a restart in the smaller half, which has never seen the others."""
+    fleet = SimulatedFleet(
+        FailureDetector(on_minority="read-only"), policy=FleetPolicy(expected_size=7)
+    )
+    fleet.add_workers(3)
+
+    fleet.pass_time(5_000)
+
+    assert fleet.detector.state.read_only
+    assert "of 7 expected workers" in fleet.detail("read-only")

@@ -1,0 +1,91 @@
+"""Tests of GET /backlog, which autoscalers read."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+
+from coordq import Client
+from coordq.engine.async_engine import open_async_engine
+from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
+from coordq.work.process.health_server import HealthServer
+from tests.fixtures.processes import NewSupervisor
+from tests.servers import Server
+from tests.work.shard_client import ShardClient
+
+
+def fetch(url: str, path: str) -> dict[str, Any]:
+    """Return the JSON at a path."""
+    with urlopen(url + path, timeout=60) as answer:  # noqa: S310 - our own loopback
+        found: dict[str, Any] = json.load(answer)
+    return found
+
+
+@pytest.fixture
+def url(client: Client, new_supervisor: NewSupervisor) -> str:
+    """The address of a supervisor; there are tasks in all states."""
+    work = client.tasks
+    for queue in ("mail", "mail", "mail", "news", "later"):
+        work.enqueue("echo", {"text": "x"}, queue=queue)
+    work.enqueue("echo", {"text": "x"}, queue="mail", delay=3600)
+    running = work.enqueue("echo", {"text": "x"}, queue="mail").id
+    ShardClient(client.engine).claim_by_id(running, lease_ms=600_000)
+    client.queues.pause("later")
+    supervisor = new_supervisor(health_port=0)
+    supervisor.wait_for("health at ")
+    return supervisor.log().split("health at ")[1].split("/healthz")[0]
+
+
+def test_load_counts_ready_and_running_tasks(url: str) -> None:
+    """Scheduled and paused tasks need no additional worker."""
+    seen = fetch(url, "/backlog")
+
+    assert (seen["load"], seen["ready"], seen["scheduled"], seen["running"]) == (5, 5, 1, 1)
+    assert seen["backlog"] == 6
+    assert set(seen["queues"]) == {"mail", "news", "later"}
+    assert seen["queues"]["later"]["load"] == 0
+    assert seen["oldest_ready_s"] > 0
+
+
+def test_queues_can_be_selected(url: str) -> None:
+    """So each deployment scales by its own queues; an unknown queue has no load."""
+    assert fetch(url, "/backlog?queue=mail,news")["load"] == 5
+    assert fetch(url, "/backlog?queue=news")["load"] == 1
+    assert fetch(url, "/backlog?queue=nobodys") == {
+        "load": 0,
+        "ready": 0,
+        "scheduled": 0,
+        "running": 0,
+        "backlog": 0,
+        "oldest_ready_s": 0,
+        "queues": {},
+    }
+
+
+@pytest.mark.integration
+def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
+    """With a zero instead, an autoscaler would stop all workers."""
+
+    async def ask(server: Server) -> bytes:
+        engine = await open_async_engine(server.url, namespace=namespace, redis_timeout_s=0.1)
+        health = HealthServer(
+            lambda: {"healthy": True, "ready": True}, {"/backlog": BacklogEndpoint(engine).page}
+        )
+        port = await health.open("127.0.0.1", 0)
+        server.kill9()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"GET /backlog HTTP/1.1\r\n\r\n")
+        answer = await reader.read()
+        writer.close()
+        await health.close()
+        await engine.close()
+        return answer
+
+    answer = asyncio.run(ask(new_server()))
+
+    assert answer.startswith(b"HTTP/1.1 503")
+    assert json.loads(answer.split(b"\r\n\r\n")[1])["code"] == "redis-unreachable"

@@ -1,0 +1,281 @@
+"""Tests that a supervisor monitors workers: crashes, partitions, outages, and its own absence."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from coordq import Client, connect
+from coordq.engine import keys
+from coordq.errors import ReadOnly
+from coordq.fleet.supervisor.membership.member_list import WorkerHealth
+from coordq.fleet.supervisor.membership.status import WorkerStatus
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from tests.fixtures.processes import NewSupervisor, NewWorker
+from tests.proxy import LossyProxy
+from tests.servers import Server
+from tests.waiting import wait_until
+from tests.work.worker.worker_process import WorkerProcess, started
+
+FAST = {"beat_s": 1.0}
+"""A worker that is silent for three of these is dead; a machine may pause for less."""
+SHORT = {"lease_s": 1.5}
+"""The lease of a supervisor that is to lose its leadership."""
+
+
+def healthy(worker: WorkerProcess) -> bool:
+    """Return whether the health check of a worker succeeds."""
+    url = worker.log().split("health at ")[1].split()[0]
+    try:
+        with urlopen(url, timeout=30) as reply:  # noqa: S310 - our own, on loopback
+            return bool(reply.status == 200)
+    except HTTPError:
+        return False
+
+
+def reported(client: Client, *kinds: str) -> list[tuple[str, str, str]]:
+    """Return kind, subject and detail of all events of these kinds."""
+    return [
+        (event.kind, event.subject, event.detail)
+        for event in client.events()
+        if event.kind in kinds
+    ]
+
+
+def wait_for_event(client: Client, kind: str, *, times: int = 1) -> list[str]:
+    """Wait until there are that many events of a kind, and return their details."""
+    wait_until(lambda: len(reported(client, kind)) >= times, what=f"the event {kind}")
+    return [detail for _, _, detail in reported(client, kind)]
+
+
+def status_of(client: Client, name: str) -> WorkerStatus:
+    """Return the status of the worker whose name begins with `name`."""
+    (found,) = [one for one in client.fleet.status().workers if one.name.startswith(f"{name}.")]
+    return found
+
+
+def expired_claim(client: Client) -> Claim:
+    """Return a claim that was reclaimed, though its worker may still run it."""
+    task_id = client.tasks.enqueue("unknown-to-all", {}).id
+    claim = client.tasks.claim(task_id, me="hand/0:a")
+    client.engine.execute(0, "ZADD", keys.lease(keys.root(client.namespace, 0)), 1, claim.key)
+    client.engine.run(reclaim_expired(0))
+    return claim
+
+
+@pytest.fixture
+def new_proxy(redis_server: Server) -> Iterator[Callable[[], LossyProxy]]:
+    """Creates proxies to Redis that can be cut off."""
+    with ExitStack() as proxies:
+        yield lambda: proxies.enter_context(LossyProxy(redis_server.port))
+
+
+def test_killed_worker_is_suspect_and_then_dead(
+    new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
+) -> None:
+    """Parent and children are killed, so none can report it."""
+    new_supervisor(zone="control")
+    new_worker(name="stays", zone="a", **FAST)
+    doomed = new_worker(name="dies", zone="a", **FAST)
+    wait_for_event(client, "worker-joined", times=2)
+
+    doomed.signal_all(signal.SIGKILL)
+
+    (words,) = wait_for_event(client, "worker-dead")
+    assert "declared dead: no heartbeat for" in words
+    assert "the other worker of zone a is alive" in words
+    assert [
+        kind
+        for kind, subject, _ in reported(client, "worker-suspect", "worker-dead")
+        if "dies" in subject
+    ] == [
+        "worker-suspect",
+        "worker-dead",
+    ]
+    assert status_of(client, "dies").health is WorkerHealth.DEAD
+    assert status_of(client, "stays").health.reachable
+    assert [worker.name.partition(".")[0] for worker in client.workers.list()] == ["stays"]
+
+
+def test_suspended_worker_returns_with_a_new_incarnation(
+    new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
+) -> None:
+    """The reply to its next heartbeat says that it was declared dead."""
+    new_supervisor(zone="control")
+    new_worker(name="stays", zone="a", **FAST)
+    paused = new_worker(name="sleeps", zone="a", concurrency=1, **FAST)
+    wait_for_event(client, "worker-joined", times=2)
+
+    paused.signal_all(signal.SIGSTOP)
+    wait_for_event(client, "worker-dead")
+    paused.signal_all(signal.SIGCONT)
+
+    wait_for_event(client, "worker-rejoined")
+    wait_until(lambda: status_of(client, "sleeps").incarnation == 2, what="the new incarnation")
+    paused.wait_for("goes on as incarnation 2")
+    assert client.tasks.run("echo", {"text": "still here"}, wait_timeout=60) == "still here"
+
+
+def test_partition_is_detected_and_healed(
+    new_worker: NewWorker,
+    new_supervisor: NewSupervisor,
+    new_proxy: Callable[[], LossyProxy],
+    client: Client,
+) -> None:
+    """While most workers are cut off, the others accept no new tasks."""
+    proxy = new_proxy()
+    new_supervisor(zone="control", on_minority="read-only")
+    new_worker(name="here", zone="a", **FAST)
+    away = [new_worker(proxy.url, name=f"away{n}", zone="b", **FAST) for n in range(2)]
+    wait_for_event(client, "worker-joined", times=3)
+    claim = expired_claim(client)
+
+    proxy.refuse()
+
+    (words,) = wait_for_event(client, "partition-detected")
+    assert "2 of 2 workers" in words
+    wait_for_event(client, "read-only")
+    wait_until(
+        lambda: client.fleet.status().read_only is not None, what="all shards to be read-only"
+    )
+    with pytest.raises(ReadOnly, match="1 of 3 known workers can be reached"):
+        client.tasks.enqueue("echo", {"text": "refused"})
+    forced = client.tasks.enqueue("echo", {"text": "forced"}, force=True)
+    assert "The fleet is read-only: its leader" in client.tasks.why(forced.id)
+    outcome = TaskOutcome("succeeded", claim.id, claim.fence, b"null")
+    assert client.engine.run(finish(0, [outcome])).verdicts == ("stale",)
+
+    proxy.accept()
+
+    assert forced.result(timeout=60) == "forced"
+    wait_for_event(client, "worker-rejoined", times=2)
+    (report,) = wait_for_event(client, "partition-healed")
+    assert "2 workers rejoined" in report
+    assert "1 late finish refused" in report
+    assert "1 task enqueued" in report
+    assert [kind for kind, _, _ in reported(client, "read-only", "writable")] == [
+        "read-only",
+        "writable",
+    ]
+    assert reported(client, "worker-dead") == []
+    for worker in away:
+        worker.wait_for("goes on as incarnation 2")
+
+
+def test_outage_of_redis_is_reported_without_suspecting_workers(
+    new_server: Callable[..., Server],
+    new_worker: NewWorker,
+    new_supervisor: NewSupervisor,
+    namespace: str,
+) -> None:
+    """It lasts longer than the leader's lease, so there is also a new election."""
+    server = new_server()
+    settings = {"zone": "a", "beat_s": 1.5, "health_port": 0}
+    workers = [new_worker(server.url, name=f"w{n}", **settings) for n in range(2)]
+    supervisor = new_supervisor(server.url, zone="control", **SHORT)
+    with connect(server.url, namespace=namespace, redis_timeout=120) as client:
+        wait_for_event(client, "worker-joined", times=2)
+
+        server.pause()
+        supervisor.wait_for("no longer leads")
+        for worker in workers:  # they must be silent for a whole lease, or nothing is reported
+            wait_until(lambda worker=worker: not healthy(worker))  # type: ignore[misc]
+        server.resume()
+        supervisor.wait_until_it_leads(times=2)
+
+        (words,) = wait_for_event(client, "redis-outage")
+        assert "was unreachable for" in words
+        wait_until(
+            lambda: all(one.silence_ms < 1500 for one in client.fleet.status().workers),
+            what="all heartbeats",
+        )
+        assert (
+            reported(
+                client, "worker-suspect", "worker-dead", "partition-detected", "leader-isolated"
+            )
+            == []
+        )
+
+
+def test_supervisor_that_was_cut_off_suspects_no_worker(
+    new_worker: NewWorker,
+    new_supervisor: NewSupervisor,
+    new_proxy: Callable[[], LossyProxy],
+    client: Client,
+) -> None:
+    """The workers sent heartbeats meanwhile, and the event names the supervisor."""
+    proxy = new_proxy()
+    supervisor = new_supervisor(proxy.url, zone="control", **SHORT)
+    new_worker(name="w", zone="a", **FAST)
+    wait_for_event(client, "worker-joined")
+
+    proxy.refuse()
+    supervisor.wait_for("no longer leads")
+    before = status_of(client, "w").silence_ms
+    wait_until(
+        lambda: client.fleet.status().now_ms - client.fleet.status().workers[0].silence_ms > before,
+        what="a heartbeat meanwhile",
+    )
+    _wait_ms(client, 5000)
+    proxy.accept()
+
+    (words,) = wait_for_event(client, "leader-isolated")
+    assert reported(client, "leader-isolated")[0][1] == supervisor.name
+    assert "1 of 1 worker sent heartbeats" in words
+    assert reported(client, "worker-suspect", "worker-dead", "redis-outage") == []
+
+
+def _wait_ms(client: Client, ms: int) -> None:
+    """Wait until that much time has passed by Redis's clock."""
+    since = client.fleet.status().now_ms
+    wait_until(lambda: client.fleet.status().now_ms - since >= ms, what=f"{ms} ms")
+
+
+def test_new_leader_continues_with_the_known_workers(
+    new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
+) -> None:
+    """No worker joins twice, and dead workers are still noticed."""
+    first = new_supervisor(zone="control", **SHORT)
+    doomed = new_worker(name="dies", zone="a", **FAST)
+    new_worker(name="stays", zone="a", **FAST)
+    wait_for_event(client, "worker-joined", times=2)
+    second = new_supervisor(zone="control", **SHORT)
+
+    first.signal_all(signal.SIGKILL)
+    second.wait_until_it_leads()
+    doomed.signal_all(signal.SIGKILL)
+
+    wait_for_event(client, "worker-dead")
+    assert len(reported(client, "worker-joined")) == 2
+
+
+def test_operator_makes_the_fleet_read_only_and_writable_again(
+    new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client, tmp_path: Path
+) -> None:
+    """Running tasks are finished, and no new one starts meanwhile."""
+    gate = tmp_path / "gate"
+    new_supervisor(zone="control")
+    new_worker(name="w", zone="a", **FAST)
+    running = client.tasks.enqueue("gated", {"path": str(gate)})
+    wait_until(lambda: started(gate), what="the start")
+
+    assert client.fleet.set_read_only(on=True, reason="moving house", by="ada")
+    waiting = client.tasks.enqueue("echo", {"text": "later"}, force=True)
+    gate.touch()
+    assert running.result(timeout=60) == 1
+    assert waiting.get().state.value == "ready"
+    assert client.fleet.set_read_only(on=False, by="ada")
+
+    assert waiting.result(timeout=60) == "later"
+    assert [words for _, _, words in reported(client, "read-only", "writable")] == [
+        "by ada: moving house",
+        "by ada",
+    ]

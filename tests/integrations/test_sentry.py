@@ -1,0 +1,117 @@
+"""A worker with the real sentry-sdk sends its events to an endpoint on loopback."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import pytest
+from sentry_sdk.envelope import Envelope
+
+from coordq import Client
+from tests.fixtures.processes import NewWorker
+
+AGENT = """
+import asyncio, logging, os, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from coordq import Agent
+from coordq.integrations.sentry import SentryMiddleware
+
+sentry_sdk.init(
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    auto_enabling_integrations=False,
+    shutdown_timeout=60,
+)
+agent = Agent("shop", middleware=[SentryMiddleware()])
+eager = Agent("eager", middleware=[SentryMiddleware(report_retries=True)])
+
+def work(ctx):
+    sentry_sdk.set_tag("own", ctx.task_id)
+    logging.getLogger("app").info(ctx.task_id)
+    raise ValueError(ctx.name)
+
+@agent.task
+async def on_loop(ctx) -> None:
+    await asyncio.sleep(0)
+    work(ctx)
+
+@agent.task
+def in_thread(ctx) -> None:
+    work(ctx)
+
+@agent.task(isolation="process")
+def isolated(ctx) -> None:
+    work(ctx)
+
+@agent.task(isolation="process")
+def crashing() -> None:
+    os._exit(3)
+
+@agent.task(timeout=0.05)
+async def slow() -> None:
+    await asyncio.Event().wait()
+
+async def flaky(ctx) -> None:
+    assert ctx.attempt > 1
+
+agent.task(name="unreported")(flaky)
+eager.task(name="reported")(flaky)
+"""
+
+
+@pytest.fixture
+def events(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
+    """The events that have arrived at the address in SENTRY_DSN."""
+    received: list[Any] = []
+
+    class Endpoint(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = gzip.decompress(self.rfile.read(int(self.headers["Content-Length"])))
+            if event := Envelope.deserialize(body).get_event():
+                received.append(event)
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Endpoint) as server:
+        monkeypatch.setenv("SENTRY_DSN", f"http://key@127.0.0.1:{server.server_port}/1")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        Thread(target=server.serve_forever, daemon=True).start()
+        yield received
+        server.shutdown()
+
+
+def test_each_failure_is_one_event_with_its_own_scope(
+    events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Wherever the handler runs and however it fails; retries only on request."""
+    (tmp_path / "shop.py").write_text(AGENT)
+    raising = ("on_loop", "in_thread", "isolated")
+    ids = {
+        name: client.tasks.enqueue(name, max_attempts=1).id
+        for name in (*raising, "crashing", "slow")
+    }
+    client.tasks.enqueue("reported")
+    client.tasks.enqueue("unreported")
+    worker = new_worker(targets=(str(tmp_path / "shop.py"),))
+    worker.wait_for("failed on attempt 1", times=7)
+    worker.stop()
+    by_name = {event.get("transaction"): event for event in events}
+
+    assert sorted(event["transaction"] for event in events) == sorted([*ids, "reported"])
+    for name in raising:
+        event = by_name[name]
+        crumbs = [one for one in event["breadcrumbs"]["values"] if one["category"] == "app"]
+        (exception,) = event["exception"]["values"]
+        assert event["tags"]["coordq.task_id"] == event["tags"]["own"] == ids[name]
+        assert [one["message"] for one in crumbs] == [ids[name]]
+        assert [one["function"] for one in exception["stacktrace"]["frames"]] == [name, "work"]
+        assert exception["mechanism"]["handled"] is False
+    assert by_name["slow"]["fingerprint"] == ["coordq", "slow", "TimedOut"]
+    assert by_name["crashing"]["tags"]["coordq.reason"] == "crashed"
+    assert "own" not in by_name["crashing"]["tags"]
+    assert by_name["reported"]["level"] == "warning"
+    assert "redis://" not in str(events)  # coordq's own frames hold the address with its password

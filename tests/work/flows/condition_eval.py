@@ -1,0 +1,135 @@
+"""Evaluates conditions in Python, as a model for lua/lib/condition.lua, which says what they mean.
+
+A malformed tree, or one with too many levels, does not hold.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from operator import ge, gt, le, lt
+from typing import Any, Final
+
+from coordq.base.number_validation import is_whole
+
+DEPTH_MAX: Final = 32
+"""Levels of operations."""
+
+
+class _InvalidTree(Exception):
+    """The tree is malformed."""
+
+
+def evaluate(tree: Any, result: Any) -> bool:
+    """Whether a condition holds for `result`, a JSON value."""
+    try:
+        return bool(_value(tree, result, 0))
+    except _InvalidTree:
+        return False
+
+
+def _value(tree: Any, result: Any, depth: int) -> Any:
+    if isinstance(tree, dict):
+        raise _InvalidTree
+    if not isinstance(tree, list | tuple):
+        return tree
+    if depth >= DEPTH_MAX or not tree:
+        raise _InvalidTree
+    word, *parts = tree
+    if word in ("get", "has"):
+        return _get(result, parts)[word == "get"]
+    if word == "lit" and len(parts) == 1:
+        return parts[0]
+    values = [_value(part, result, depth + 1) for part in parts]
+    if word in ("and", "or"):
+        return (all if word == "and" else any)(map(bool, values))
+    amount, operation = _OPERATIONS.get(word, _NONE) if isinstance(word, str) else _NONE
+    if amount != len(values):
+        raise _InvalidTree
+    return operation(*values)
+
+
+def _get(value: Any, path: Sequence[Any]) -> tuple[bool, Any]:
+    """Whether there is a value at the end of a path, and the value."""
+    for step in path:
+        try:
+            value = value[_key(value, step)]
+        except (LookupError, TypeError):
+            return False, None
+    return True, value
+
+
+def _key(value: Any, step: Any) -> Any:
+    """`step` as a key or index of `value`. Raises TypeError if it is neither."""
+    if isinstance(value, dict) and isinstance(step, str):
+        return step
+    if isinstance(value, list) and _kind(step) == "number" and step == int(step):
+        return int(step)
+    raise TypeError
+
+
+def _length(value: Any) -> int | None:
+    return len(value) if isinstance(value, str | list | tuple | dict) else None
+
+
+def _kind(value: Any) -> str:
+    if value is None or isinstance(value, bool):
+        return "null" if value is None else "boolean"
+    if isinstance(value, int | float):
+        return "number"
+    if isinstance(value, str):
+        return "text"
+    if not value:
+        return "empty"
+    return "object" if isinstance(value, dict) else "list"
+
+
+def _equal(left: Any, right: Any) -> bool:
+    kind = _kind(left)
+    if kind != _kind(right):
+        return False
+    if kind == "list":
+        return len(left) == len(right) and all(map(_equal, left, right))
+    if kind == "object":
+        return left.keys() == right.keys() and all(_equal(left[key], right[key]) for key in left)
+    return kind in ("null", "empty") or bool(_double(left) == _double(right))
+
+
+def _contains(part: Any, whole: Any) -> bool:
+    if isinstance(whole, list | tuple):
+        return any(_equal(part, one) for one in whole)
+    return isinstance(whole, str | dict) and isinstance(part, str) and part in whole
+
+
+def _ordered(compare: Callable[[Any, Any], Any]) -> Callable[[Any, Any], bool]:
+    def ordered(left: Any, right: Any) -> bool:
+        kind = _kind(left)
+        if kind != _kind(right) or kind not in ("number", "text"):
+            return False
+        return bool(compare(_double(left), _double(right)))
+
+    return ordered
+
+
+def _double(value: Any) -> Any:
+    """Integers become doubles, as in Lua."""
+    if not is_whole(value):
+        return value
+    try:
+        return float(value)
+    except OverflowError:
+        return math.inf if value > 0 else -math.inf
+
+
+_NONE: Final[tuple[int, Callable[..., Any]]] = (-1, _length)
+_OPERATIONS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
+    "not": (1, lambda value: not value),
+    "len": (1, _length),
+    "==": (2, _equal),
+    "!=": (2, lambda left, right: not _equal(left, right)),
+    "<": (2, _ordered(lt)),
+    "<=": (2, _ordered(le)),
+    ">": (2, _ordered(gt)),
+    ">=": (2, _ordered(ge)),
+    "in": (2, _contains),
+}

@@ -1,0 +1,226 @@
+"""Adding tasks and edges to a running flow."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from coordq.base.ids import new_id
+from coordq.errors import Conflict, FlowNotFound, StaleClaim, TaskNotFound
+from coordq.work.flows import calls
+from coordq.work.flows.model import Edge
+from coordq.work.flows.status.calls import get_graph_page
+from tests.raising import raises_code
+from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.shard_client import ShardClient, task_request
+
+
+@pytest.fixture
+def flows(shard: ShardClient) -> FlowClient:
+    """Flows on the shard of this test."""
+    return FlowClient(shard)
+
+
+def test_existing_tasks_wait_for_added_ones(flows: FlowClient) -> None:
+    """As the children of a dynamic map do."""
+    root = step("root")
+    join = step("join", root)
+    submitted = flows.start(root, join)
+    claimed = flows.take()["root"]
+    new = [step(f"n{n}") for n in range(3)]
+
+    for _ in range(2):
+        flows.add_tasks(
+            submitted, *new, links=[(join, after(each)) for each in new], added_by=claimed.key
+        )
+    flows.finish(claimed)
+    assert flows.state(join) == "waiting"
+    flows.end("n0", "n1", "n2")
+    flows.end("join")
+
+    assert flows.outcome(submitted) == "succeeded"
+    assert flows.fields(submitted)["total"] == "5"
+
+
+def test_added_tasks_have_old_and_new_parents(flows: FlowClient) -> None:
+    """A parent that has ended counts at once."""
+    over, open_ = step("over"), step("open")
+    submitted = flows.start(over, open_)
+    claimed = flows.take()
+    flows.finish(claimed["over"])
+    first = step("first", over)
+    second = step("second", first, open_)
+
+    flows.add_tasks(submitted, first, second)
+
+    assert flows.states(first, second) == ["ready", "waiting"]
+    flows.end("first")
+    assert flows.state(second) == "waiting"
+    flows.finish(claimed["open"])
+    flows.end("second")
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_an_added_edge_can_have_a_condition(flows: FlowClient) -> None:
+    """Also for a task that already waits."""
+    root, other = step("root"), step("other")
+    child = step("child", root)
+    submitted = flows.start(root, other, child)
+
+    flows.add_tasks(submitted, links=[(child, after(other, when="score > 1"))])
+    claimed = flows.take()
+    flows.finish(claimed["root"])
+    assert flows.state(child) == "waiting"
+    flows.finish(claimed["other"], result={"score": 1})
+
+    assert flows.state(child) == "ready"
+    assert (
+        flows.shard.execute("HGET", flows.shard.key(f"pending-parents:{child.id}"), "neutral")
+        == b"1"
+    )
+
+
+def test_a_repeated_edge_counts_once(flows: FlowClient) -> None:
+    """After a lost reply, or a second run."""
+    one, two = step("one"), step("two")
+    child = step("child", one)
+    submitted = flows.start(one, two, child)
+    for _ in range(3):
+        flows.add_tasks(submitted, links=[(child, after(two))])
+    claimed = flows.take()
+    flows.finish(claimed["one"])
+    flows.finish(claimed["two"])
+
+    assert flows.state(child) == "ready"
+
+
+def test_a_cycle_is_refused_with_its_path(flows: FlowClient) -> None:
+    """Each task on the path waits for the next one."""
+    root = step("root")
+    first = step("first", root)
+    second = step("second", first)
+    third = step("third", second)
+    submitted = flows.start(root, first, second, third)
+    before = flows.shard.dump()
+
+    with raises_code("dependency-cycle") as refused:
+        flows.add_tasks(submitted, links=[(first, after(third))])
+
+    assert refused.value.facts["path"] == [third.id, second.id, first.id, third.id]
+    assert flows.shard.dump() == before
+
+
+def test_a_cycle_through_new_tasks_is_refused(flows: FlowClient) -> None:
+    """The new tasks are not created."""
+    root = step("root")
+    first = step("first", root)
+    second = step("second", first)
+    submitted = flows.start(root, first, second)
+    new = step("new", second)
+    before = flows.shard.dump()
+
+    with raises_code("dependency-cycle"):
+        flows.add_tasks(submitted, new, links=[(first, after(new))])
+    with raises_code("dependency-cycle"):
+        flows.add_tasks(submitted, links=[(first, after(first))])
+
+    assert flows.shard.dump() == before
+
+
+def test_invalid_additions_are_refused(flows: FlowClient) -> None:
+    """They change nothing."""
+    root = step("root")
+    submitted = flows.start(root)
+    claimed = flows.take()["root"]
+    before = flows.shard.dump()
+
+    with pytest.raises(TaskNotFound):
+        flows.add_tasks(submitted, step("new", Edge(new_id())))
+    with pytest.raises(TaskNotFound):
+        flows.add_tasks(submitted, links=[(step("nobody"), after(root))])
+    with pytest.raises(Conflict):
+        flows.add_tasks(submitted, step("new"), links=[(root, after(root))])
+    with pytest.raises(StaleClaim):
+        flows.add_tasks(submitted, step("new"), added_by=f"{root.id}|1")
+    with pytest.raises(FlowNotFound):
+        flows.add_tasks(plan(root), step("new"))
+    assert flows.shard.dump() == before
+
+    flows.finish(claimed)
+    with raises_code("flow-ended"):
+        flows.add_tasks(submitted, step("new"))
+
+
+def test_a_task_without_a_flow_waits_for_others(shard: ShardClient) -> None:
+    """It leaves no keys behind."""
+    over, one, two = shard.enqueue(), shard.enqueue(), shard.enqueue()
+    shard.finish_one(shard.claim_only())
+    waits = task_request(args={"n": 1}, mailbox="m")
+
+    for _ in range(2):
+        shard.run(calls.add_dependent_task(waits, [Edge(over), Edge(one), Edge(two)]))
+    assert shard.state(waits.id) == "waiting"
+    for claimed in shard.claim(5).claims:
+        assert shard.finish_one(claimed) == "ok"
+
+    assert shard.state(waits.id) == "ready"
+    assert shard.finish_one(shard.claim_only()) == "ok"
+    assert shard.execute("LLEN", shard.key("mailbox:m")) == 1
+    assert [
+        name
+        for name in shard.keys_of_shard()
+        if name.split(":")[-2:-1] in (["children"], ["pending-parents"])
+    ] == []
+    assert shard.execute("EXISTS", shard.key("waiting")) == 0
+
+
+def test_a_task_whose_parent_failed_does_not_run(shard: ShardClient) -> None:
+    """Its error names the parent."""
+    parent = shard.enqueue()
+    shard.finish_one(shard.claim_only(), "failed")
+    waits = task_request()
+
+    shard.run(calls.add_dependent_task(waits, [Edge(parent)]))
+
+    task = shard.task(waits.id)
+    assert (task.state.value, task.reason) == ("cancelled", "parent-failed")
+    assert task.error is not None
+    assert task.error["parent"] == parent
+
+
+def test_a_missing_parent_is_refused(shard: ShardClient) -> None:
+    """The task would wait for ever."""
+    waits = task_request()
+
+    with pytest.raises(TaskNotFound):
+        shard.run(calls.add_dependent_task(waits, [Edge(new_id())]))
+
+    assert shard.execute("EXISTS", shard.key(f"t:{waits.id}")) == 0
+
+
+def test_added_tasks_are_in_the_graph(flows: FlowClient) -> None:
+    """With their edges."""
+    root = step("root")
+    submitted = flows.start(root)
+    flows.add_tasks(submitted, step("new", after(root, when="ok")))
+
+    pages = [flows.run(get_graph_page(submitted.id, page)) for page in range(2)]
+
+    assert [each.key for page in pages for each in page.steps] == ["root", "new"]
+    assert pages[1].edges[0].condition == "ok"
+
+
+def test_an_added_fallback_waits_for_the_failure(flows: FlowClient) -> None:
+    """It does not start as a task without parents."""
+    holds = step("holds")
+    submitted = flows.start(holds)
+    spare = step("spare", is_fallback=True)
+    first = replace(step("first"), fallback=spare.id)
+
+    flows.add_tasks(submitted, first, spare)
+
+    assert flows.states(first, spare) == ["ready", "waiting"]
+    flows.finish(flows.take()["first"], "failed")
+    flows.end("spare")
+    assert flows.states(first, spare) == ["failed", "succeeded"]

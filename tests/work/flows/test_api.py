@@ -1,0 +1,257 @@
+"""client.flows: status, results, cancel, retry and delete. The tests finish the tasks directly."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Client, Flow
+from coordq.engine import keys
+from coordq.errors import Conflict, FlowFailed, FlowNotFound, InvalidFlow, TaskNotFound, WaitTimeout
+from coordq.work.flows.status.calls import get_graph_page
+from tests.raising import raises_code
+from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
+
+
+def chain(*names: str) -> Flow:
+    """Returns a flow of sequential steps with these keys."""
+    flow = Flow("chain")
+    flow.chain(*(("job", None, {"key": name}) for name in names))
+    return flow
+
+
+def states(client: Client, flow_id: str) -> dict[str, str]:
+    """Returns the state of each step, by key."""
+    return {step.key: step.state for step in client.flows.get(flow_id).steps}
+
+
+def test_a_handle_shows_a_flow_from_start_to_end(client: Client) -> None:
+    """One handle gives the summary, the steps and the results."""
+    handle = client.flows.run(chain("a", "b"))
+    assert states(client, handle.id) == {"a": "ready", "b": "waiting"}
+
+    succeed(client, claim_task(client), "first")
+    half = handle.summary()
+    assert (half.left, half.succeeded, half.fraction, half.steps) == (1, 1, 0.5, ())
+    succeed(client, claim_task(client), "second")
+
+    assert handle.result(timeout=60) == {"b": "second"}
+    done = handle.get()
+    assert (done.state, done.left, done.total) == ("succeeded", 0, 2)
+    assert done.to_json()["steps"][1]["key"] == "b"
+
+
+def test_a_plan_that_is_run_twice_is_one_flow(client: Client) -> None:
+    """A producer that got no reply can submit again safely."""
+    plan = chain("a").plan()
+
+    first, second = client.flows.run(plan), client.flows.run(plan)
+
+    assert first.id == second.id
+    assert len(claim_tasks(client, want=5)) == 1
+
+
+def test_a_flow_larger_than_a_page_is_submitted_and_read(client: Client) -> None:
+    """One call writes or reads at most 500 steps."""
+    flow = Flow("large")
+    flow.map("job", ({"n": n} for n in range(1203)), key="part").reduce("job", into="parts")
+
+    view = client.flows.run(flow).get()
+
+    assert [step.key for step in view.steps[:2]] == ["part.0", "part.1"]
+    assert (len(view.steps), len(view.edges), view.total) == (1204, 1203, 1204)
+    assert client.engine.run(get_graph_page(view.id, 0)).pages == 3
+
+
+def test_waiting_is_woken_by_the_end_of_the_flow(client: Client, url: str) -> None:
+    """A waiting thread is notified and does not have to poll."""
+    handle = client.flows.run(chain("a"))
+    found: list[Any] = []
+    thread = threading.Thread(target=lambda: found.append(handle.result(timeout=60)))
+    thread.start()
+    key = keys.flow(keys.root(client.namespace, 0), handle.id)
+    wait_until(lambda: client.engine.execute(0, "HGET", key, "mailbox"))
+
+    with coordq.connect(url) as other:
+        succeed(other, claim_task(other), 1)
+    thread.join(60)
+
+    assert found == [{"a": 1}]
+
+
+def test_a_wait_times_out(client: Client) -> None:
+    """The error names the command that shows the flow."""
+    handle = client.flows.run(chain("a"))
+
+    with pytest.raises(WaitTimeout, match=f"coordq flow show {handle.id}"):
+        handle.result(timeout=0.01)
+
+
+def test_a_failed_flow_reports_its_failed_steps(client: Client) -> None:
+    """The error lists the failed steps by key, but not the steps that never ran."""
+    handle = client.flows.run(chain("a", "b"))
+    fail(client, claim_task(client), "no such host")
+
+    with pytest.raises(FlowFailed, match="a: ValueError: no such host") as caught:
+        handle.result(timeout=60)
+
+    assert list(caught.value.failed) == ["a"]
+    assert (caught.value.state, caught.value.id) == ("failed", handle.id)
+    assert states(client, handle.id) == {"a": "failed", "b": "cancelled"}
+
+
+def test_a_failed_step_has_the_result_of_its_fallback(client: Client) -> None:
+    """The result is under the key of the original step."""
+    flow = Flow("robust")
+    flow.task("job", key="a", fallback="other")
+    handle = client.flows.run(flow)
+    fail(client, claim_task(client))
+    succeed(client, claim_task(client, "other"), "second best")
+
+    assert handle.result(timeout=60) == {"a": "second best"}
+    assert handle.get().failures() == ()
+
+
+def test_a_flow_returns_the_result_of_a_step(client: Client) -> None:
+    """With `returns`, the result is that step's alone, even when other steps follow it."""
+    flow = Flow("sum")
+    part = flow.task("job", key="part")
+    flow.returns(flow.task("job", {"part": part}, key="total", fallback="other"))
+    flow.task("job", after=flow["total"], key="notify")
+    handle = client.flows.run(flow)
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client))
+    succeed(client, claim_task(client, "other"), [1, 2])
+    assert (handle.get().returns, handle.get().result) == ("total", None)
+    succeed(client, claim_task(client), "notified")
+
+    assert handle.result(timeout=60) == [1, 2]
+    view = handle.get()
+    assert (view.result, view.to_json()["result"]) == ([1, 2], [1, 2])
+    assert handle.summary().result is None
+
+
+def test_a_flow_returns_none_when_its_step_was_skipped(client: Client) -> None:
+    """The flow still succeeds."""
+    flow = Flow("maybe")
+    first = flow.task("job", key="first")
+    flow.returns(flow.task("job", after=first, when="result > 1", key="second"))
+    handle = client.flows.run(flow)
+    succeed(client, claim_task(client), 1)
+
+    assert handle.result(timeout=60) is None
+    assert (handle.get().state, handle.get().result) == ("succeeded", None)
+
+
+def test_a_failed_flow_has_no_result(client: Client) -> None:
+    """It has none even when the step that it returns has succeeded."""
+    flow = Flow("half")
+    flow.returns(flow.task("job", key="a"))
+    flow.task("other", key="b")
+    handle = client.flows.run(flow)
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client, "other"))
+
+    with pytest.raises(FlowFailed, match="b: ValueError"):
+        handle.result(timeout=60)
+    assert handle.get().result is None
+
+
+def test_flows_are_listed_newest_first(client: Client) -> None:
+    """The list can be filtered by state and by name."""
+    first, second = client.flows.run(chain("a")), client.flows.run(chain("b"))
+    first.cancel()
+
+    assert [flow.id for flow in client.flows.list()] == [second.id, first.id]
+    assert [flow.id for flow in client.flows.list(state="cancelled")] == [first.id]
+    assert client.flows.list(name="other") == []
+    assert len(client.flows.list(limit=1)) == 1
+
+
+def test_a_cancelled_flow_starts_nothing_new(client: Client) -> None:
+    """Its tasks are cancelled, those that run are asked to stop, and it ends when they have."""
+    handle = client.flows.run(chain("a", "b"))
+    held = claim_task(client)
+
+    handle.cancel("not needed")
+    assert states(client, handle.id) == {"a": "running", "b": "cancelled"}
+    assert client.tasks.get(held.id).cancel_requested
+    finish_task(
+        client, held, "cancelled", {"reason": "cancelled", "type": "x", "message": "stopped"}
+    )
+
+    with pytest.raises(FlowFailed, match="was cancelled"):
+        handle.result(timeout=60)
+    with raises_code("flow-ended"):
+        handle.cancel()
+
+
+def test_retry_runs_the_failed_steps_again(client: Client) -> None:
+    """Succeeded steps keep their results, and a succeeded flow cannot be retried."""
+    handle = client.flows.run(chain("a", "b", "c"))
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client))
+
+    handle.retry()
+    assert states(client, handle.id) == {"a": "succeeded", "b": "ready", "c": "waiting"}
+    succeed(client, claim_task(client), 2)
+    succeed(client, claim_task(client), 3)
+
+    assert handle.result(timeout=60) == {"c": 3}
+    with pytest.raises(Conflict):
+        handle.retry()
+
+
+def test_a_notification_from_before_a_retry_is_ignored(client: Client) -> None:
+    """The mailbox may still hold the notification of the earlier failure."""
+    handle = client.flows.run(chain("a"))
+    with pytest.raises(WaitTimeout):
+        handle.result(timeout=0.01)
+    fail(client, claim_task(client))
+    handle.retry()
+
+    with pytest.raises(WaitTimeout):
+        handle.result(timeout=0.05)
+    succeed(client, claim_task(client), 1)
+    assert handle.result(timeout=60) == {"a": 1}
+
+
+def test_a_client_adds_steps_to_a_running_flow(client: Client) -> None:
+    """New steps depend on existing steps by key, and keys are unique."""
+    handle = client.flows.run(chain("a"))
+    more = chain("b", "c")
+
+    ids = client.flows.add_tasks(handle.id, more, after="a")
+
+    assert list(ids) == ["b", "c"]
+    assert states(client, handle.id) == {"a": "ready", "b": "waiting", "c": "waiting"}
+    with pytest.raises(InvalidFlow, match="'b' already"):
+        client.flows.add_tasks(handle.id, chain("b"))
+    with pytest.raises(InvalidFlow, match="no task 'x'"):
+        client.flows.add_tasks(handle.id, chain("d"), after=["x"])
+    for result in (1, 2, 3):
+        succeed(client, claim_task(client), result)
+    assert handle.result(timeout=60) == {"c": 3}
+    with raises_code("flow-ended"):
+        client.flows.add_tasks(handle.id, chain("d"))
+
+
+def test_a_finished_flow_can_be_deleted(client: Client) -> None:
+    """Its tasks are deleted too; a running flow must be cancelled first."""
+    handle = client.flows.run(chain("a"))
+    with pytest.raises(Conflict):
+        client.flows.delete(handle.id)
+    held = claim_task(client)
+    succeed(client, held)
+
+    client.flows.delete(handle.id)
+
+    for call in (handle.get, lambda: client.flows.delete(handle.id)):
+        with pytest.raises(FlowNotFound):
+            call()
+    with pytest.raises(TaskNotFound):
+        client.tasks.get(held.id)

@@ -1,0 +1,194 @@
+"""Reading, cancelling, retrying and deleting whole flows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from coordq.errors import Conflict, FlowNotFound
+from coordq.work.flows.status.calls import get_flow
+from tests.raising import raises_code
+from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.shard_client import ShardClient
+
+
+@pytest.fixture
+def flows(shard: ShardClient) -> FlowClient:
+    """Flows on the shard of this test."""
+    return FlowClient(shard)
+
+
+def test_the_counters_of_a_flow(flows: FlowClient) -> None:
+    """Each task is in exactly one."""
+    good, bad = step("good"), step("bad")
+    skipped = step("skipped", after(bad, policy="skip"))
+    unmet = step("unmet", bad)
+    waits = step("waits", good)
+    submitted = flows.start(good, bad, skipped, unmet, waits, name="sums", ttl_s=90)
+    claims = flows.take()
+    flows.finish(claims["bad"], "failed")
+    flows.finish(claims["good"])
+
+    view = flows.run(get_flow(submitted.id))
+
+    numbers = (view.total, view.left, view.succeeded, view.failed, view.cancelled, view.skipped)
+    assert numbers == (5, 1, 1, 1, 1, 1)
+    assert (view.name, view.state, view.ttl_s) == ("sums", "running", 90)
+    assert view.progressed_ms >= view.started_ms > 0
+
+
+@pytest.mark.parametrize("limit", [1, 500])
+def test_a_cancelled_flow_ends_with_its_running_tasks(flows: FlowClient, limit: int) -> None:
+    """Waiting tasks are cancelled at once."""
+    runs, other = step("runs"), step("other")
+    always = step("always", after(other, on="always"))
+    spare = step("spare", is_fallback=True)
+    primary = replace(step("primary", other), fallback=spare.id)
+    submitted = flows.start(runs, other, always, primary, spare)
+    claims = flows.take()
+    flows.shard.finish_one(claims["other"], "release", b"")
+
+    page = flows.cancel(submitted, limit)
+
+    assert page.left == 1
+    assert flows.states(other, always, spare)[0] == "cancelled"
+    assert flows.take() == {}
+    assert flows.shard.task(runs.id).cancel_requested
+    flows.finish(claims["runs"], "cancelled")
+    assert flows.outcome(submitted) == "cancelled"
+    with raises_code("flow-ended"):
+        flows.cancel(submitted)
+
+
+def test_a_flow_that_has_not_started_can_be_cancelled(flows: FlowClient) -> None:
+    """It ends at once."""
+    submitted = plan(step("a"))
+    flows.stage(submitted)
+
+    assert flows.cancel(submitted).left == 0
+
+    assert flows.outcome(submitted) == "cancelled"
+    with pytest.raises(FlowNotFound):
+        flows.cancel(plan(step("b")))
+
+
+@pytest.mark.parametrize("limit", [1, 500])
+def test_a_retry_runs_what_did_not_succeed(flows: FlowClient, limit: int) -> None:
+    """Results of tasks that succeeded are kept."""
+    good, bad = step("good"), step("bad")
+    join = step("join", good, bad)
+    last = step("last", join)
+    submitted = flows.start(good, bad, join, last)
+    claims = flows.take()
+    flows.finish(claims["good"])
+    flows.finish(claims["bad"], "failed")
+    assert flows.outcome(submitted) == "failed"
+
+    assert flows.retry(submitted, limit).left == 3
+
+    assert flows.states(good, bad, join, last) == ["succeeded", "ready", "waiting", "waiting"]
+    flows.end("bad")
+    flows.end("join")
+    flows.end("last")
+    assert flows.outcome(submitted) == "succeeded"
+    assert flows.fields(submitted)["failed"] == "0"
+
+
+def test_a_retry_evaluates_conditions_again(flows: FlowClient) -> None:
+    """A skipped task stays skipped."""
+    good, bad = step("good"), step("bad")
+    left_out = step("left-out", after(good, when="missing"))
+    join = step("join", after(left_out, on="always"), bad)
+    submitted = flows.start(good, bad, left_out, join)
+    claims = flows.take()
+    flows.finish(claims["good"], result={})
+    flows.finish(claims["bad"], "failed")
+
+    flows.retry(submitted)
+    flows.end("bad")
+    flows.end("join")
+
+    assert flows.states(good, bad, left_out, join) == [
+        "succeeded",
+        "succeeded",
+        "skipped",
+        "succeeded",
+    ]
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_a_failure_with_a_successful_fallback_is_not_retried(flows: FlowClient) -> None:
+    """Children of the fallback run again."""
+    spare = step("spare", is_fallback=True)
+    first = replace(step("first"), fallback=spare.id)
+    child = step("child", first)
+    submitted = flows.start(first, spare, child)
+    flows.end("first", how="failed")
+    flows.end("spare")
+    flows.end("child", how="failed")
+
+    flows.retry(submitted)
+
+    assert flows.states(first, spare, child) == ["failed", "succeeded", "ready"]
+    flows.end("child")
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_only_failed_and_cancelled_flows_can_be_retried(flows: FlowClient) -> None:
+    """Not running or successful ones."""
+    submitted = flows.start(step("a"))
+
+    with pytest.raises(Conflict):
+        flows.retry(submitted)
+    flows.end("a")
+    with pytest.raises(Conflict):
+        flows.retry(submitted)
+    with pytest.raises(FlowNotFound):
+        flows.retry(plan(step("b")))
+
+
+def test_a_cancelled_flow_can_be_retried(flows: FlowClient) -> None:
+    """It can succeed then."""
+    first = step("first")
+    second = step("second", first)
+    submitted = flows.start(first, second)
+    flows.cancel(submitted)
+
+    flows.retry(submitted)
+    flows.end("first")
+    flows.end("second")
+
+    assert flows.outcome(submitted) == "succeeded"
+
+
+@pytest.mark.parametrize("limit", [1, 2, 500])
+def test_a_deleted_flow_leaves_no_keys(flows: FlowClient, limit: int) -> None:
+    """Neither of its own nor of its tasks."""
+    big = replace(step("big"), args=b'{"key":"big","text":"%s"}' % (b"x" * 3000))
+    children = [step(f"c{n}", big) for n in range(9)]
+    join = step("join", *children, total_timeout=600)
+    submitted = flows.start(big, *children, join)
+    with pytest.raises(Conflict):
+        flows.delete(submitted, limit)
+    flows.end("big", how="failed")
+
+    flows.delete(submitted, limit)
+
+    ids = [submitted.id, *(each.id for each in submitted.steps)]
+    assert [name for name in flows.shard.keys_of_shard() if any(each in name for each in ids)] == []
+    assert flows.shard.execute("ZCARD", flows.shard.key("dead")) == 0
+    assert flows.shard.execute("ZCARD", flows.shard.key("due")) == 0
+
+
+def test_the_end_of_a_flow_is_announced(flows: FlowClient) -> None:
+    """Once, to everybody who waits for it."""
+    submitted = flows.start(step("a"), mailbox="m")
+    flows.end("a")
+
+    letters = flows.shard.execute("LRANGE", flows.shard.key("mailbox:m"), 0, -1)
+
+    assert [letter.partition(b"\n")[0].decode() for letter in letters] == [submitted.id]
+    assert b'"state":"succeeded"' in letters[0]
+    kinds = [event.kind for event in flows.shard.events() if event.subject == submitted.id]
+    assert kinds == ["flow-started", "flow-ended"]

@@ -1,0 +1,225 @@
+"""A retry goes page by page while tasks of the flow run."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordq.errors import Conflict
+from coordq.work.flows import calls
+from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from tests.work.flows.flow_client import FlowClient, after, step
+from tests.work.shard_client import ShardClient, task_request
+from tests.work.tasks.retention.spawn_helpers import run_due
+
+
+@pytest.fixture
+def flows(shard: ShardClient) -> FlowClient:
+    """Flows on the shard of this test."""
+    return FlowClient(shard)
+
+
+def continue_retry(
+    flows: FlowClient, submitted: FlowPlan, pages: int = 1000, nonce: str = "n"
+) -> bool:
+    """Retry some pages of one task. Returns whether there are more."""
+    more = True
+    while more and pages:
+        more = flows.run(calls.retry(submitted.id, retry_id=nonce, limit=1)).more
+        pages -= 1
+    return more
+
+
+def requeue_alone(flows: FlowClient, submitted: FlowPlan, task: PlannedStep) -> None:
+    """Requeue a step as in a cancelled flow, which does not go on by that."""
+    flows.shard.execute("HSET", flows.shard.key(f"flow:{submitted.id}"), "state", "cancelled")
+    assert flows.shard.requeue(task.id) == ["ok"]
+
+
+def failed_join(flows: FlowClient) -> tuple[FlowPlan, list[PlannedStep]]:
+    """A failed flow: one parent of a join failed, and was requeued by itself."""
+    steps = [step("requeued"), step("other")]
+    join = step("join", *steps)
+    submitted = flows.start(*steps, join)
+    claims = flows.take()
+    flows.finish(claims["other"])
+    flows.finish(claims["requeued"], "failed")
+    requeue_alone(flows, submitted, steps[0])
+    return submitted, [*steps, join]
+
+
+@pytest.mark.parametrize("pages", range(8))
+@pytest.mark.parametrize("how", ["succeeded", "failed", "cancelled"])
+def test_a_requeued_task_counts_once_in_a_retry(flows: FlowClient, pages: int, how: str) -> None:
+    """Its child neither waits for ever nor counts a parent twice."""
+    submitted, (requeued, other, join) = failed_join(flows)
+    claims = flows.take()["requeued"]
+
+    more = continue_retry(flows, submitted, pages)
+    flows.finish(claims, how)
+    continue_retry(flows, submitted, 1000 if more else 0)
+
+    if pages == 0 and how != "succeeded":  # the retry has found that it failed again
+        flows.end("requeued")
+        how = "succeeded"
+    assert flows.states(requeued, other)[1] == "succeeded"
+    if how == "succeeded":
+        flows.end("join")
+        assert flows.outcome(submitted) == "succeeded"
+    else:
+        assert flows.state(join) == "unmet"
+        assert flows.outcome(submitted) == "failed"
+    assert flows.fields(submitted)["left"] == "0"
+
+
+@pytest.mark.parametrize("pages", range(10))
+def test_a_join_waits_for_all_parents_during_a_retry(flows: FlowClient, pages: int) -> None:
+    """Whenever these end."""
+    first, bad = step("first"), step("bad")
+    second = step("second", bad)
+    join = step("join", first, second)
+    submitted = flows.start(first, bad, second, join)
+    claims = flows.take()
+    flows.finish(claims["bad"], "failed")
+    flows.finish(claims["first"], "failed")
+    requeue_alone(flows, submitted, first)
+    claims = flows.take()
+
+    more = continue_retry(flows, submitted, pages)
+    flows.finish(claims["first"])
+    continue_retry(flows, submitted, 1000 if more else 0)
+    flows.end("bad")
+    assert flows.state(join) == "waiting"
+    flows.end("second")
+    flows.end("join")
+
+    assert flows.outcome(submitted) == "succeeded"
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_tasks_that_end_during_a_retry_count_once(flows: FlowClient, seed: int) -> None:
+    """They may end before the last page."""
+    rng = random.Random(seed)
+    roots = [step(f"root{n}") for n in range(3)]
+    middle = [step(f"middle{n}", *rng.sample(roots, 2)) for n in range(3)]
+    last = step("last", *middle)
+    submitted = flows.start(*roots, *middle, last)
+    flows.cancel(submitted)
+
+    more, ended = True, []
+    while more or flows.outcome(submitted) == "running":
+        more = more and continue_retry(flows, submitted, 1)
+        for key, claims in flows.take().items():
+            ended.append(key)
+            flows.finish(claims)
+
+    assert sorted(ended) == sorted(each.key for each in (*roots, *middle, last))
+    assert ended[-1] == "last"
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_the_next_retry_completes_an_interrupted_one(flows: FlowClient) -> None:
+    """It has its own nonce."""
+    submitted, _ = failed_join(flows)
+    continue_retry(flows, submitted, 2, "gone")
+    assert flows.outcome(submitted) == "retrying"
+
+    assert not continue_retry(flows, submitted, nonce="next")
+
+    flows.end("requeued")
+    flows.end("join")
+    assert flows.outcome(submitted) == "succeeded"
+    with pytest.raises(Conflict):
+        continue_retry(flows, submitted, nonce="late")
+
+
+@pytest.mark.parametrize("pages", range(1, 6))
+def test_a_retry_goes_on_without_its_caller(flows: FlowClient, pages: int) -> None:
+    """The caller dies between any two pages; the flow must not stay half retried."""
+    submitted, _ = failed_join(flows)
+    assert continue_retry(flows, submitted, pages)
+
+    flows.shard.execute("ZADD", flows.shard.key("due"), "XX", 1, f"r{submitted.id}")
+    run_due(flows.shard)
+
+    flows.end("requeued")
+    flows.end("join")
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_tasks_outside_the_flow_count_a_parent_once(flows: FlowClient) -> None:
+    """They still wait for their other parents."""
+    good, bad = step("good"), step("bad")
+    submitted = flows.start(good, bad)
+    slow = flows.shard.enqueue(args={"key": "slow"})
+    outside = task_request(args={"key": "outside"})
+    flows.run(calls.add_dependent_task(outside, [Edge(good.id), Edge(slow)]))
+    claims = flows.take()
+    flows.finish(claims["good"])
+    flows.finish(claims["bad"], "failed")
+
+    continue_retry(flows, submitted)
+
+    flows.end("bad")
+    assert flows.shard.state(outside.id) == "waiting"
+    flows.finish(claims["slow"])
+    flows.end("outside")
+
+
+def test_a_requeued_fallback_runs_instead_of_its_task(flows: FlowClient) -> None:
+    """The task itself is not retried."""
+    spare = step("spare", is_fallback=True)
+    first = replace(step("first"), fallback=spare.id)
+    child = step("child", first)
+    submitted = flows.start(first, spare, child)
+    flows.end("first", how="failed")
+    flows.end("spare", how="failed")
+    requeue_alone(flows, submitted, spare)
+
+    continue_retry(flows, submitted)
+
+    flows.end("spare")
+    flows.end("child")
+    assert flows.states(first, spare, child) == ["failed", "succeeded", "succeeded"]
+    assert flows.outcome(submitted) == "succeeded"
+
+
+@pytest.mark.parametrize("pages", range(1, 5))
+def test_an_edge_added_during_a_retry_counts_once(flows: FlowClient, pages: int) -> None:
+    """Its parent has ended already."""
+    good, bad = step("good"), step("bad")
+    submitted = flows.start(good, bad)
+    claims = flows.take()
+    flows.finish(claims["good"])
+    flows.finish(claims["bad"], "failed")
+    continue_retry(flows, submitted, 3)  # the flow runs again; who has ended has not told it yet
+    more = continue_retry(flows, submitted, pages - 1)
+    new: dict[str, Any] = flows.take()
+
+    flows.add_tasks(submitted, step("child", after(good), after(bad)))
+    continue_retry(flows, submitted, 1000 if more else 0)
+
+    new.update(flows.take())
+    assert sorted(new) == ["bad"]
+    flows.finish(new["bad"])
+    flows.end("child")
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_an_added_task_without_parents_is_retried(flows: FlowClient) -> None:
+    """Together with the flow."""
+    holds = step("holds")
+    submitted = flows.start(holds)
+    grown = step("grown")
+    flows.add_tasks(submitted, grown)
+    claims = flows.take()
+    flows.finish(claims["grown"], "failed")
+    flows.finish(claims["holds"])
+
+    flows.retry(submitted)
+
+    flows.end("grown")
+    assert flows.outcome(submitted) == "succeeded"

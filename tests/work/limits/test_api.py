@@ -1,0 +1,111 @@
+"""client.limits, in both clients and over several shards."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Client
+from coordq.base.ids import shard_of
+from coordq.work.tasks.calls.claim import claim
+from tests.raising import raises_code
+from tests.work.shard_client import claim_request
+from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
+
+
+def claim_all(client: Client) -> list[Any]:
+    """Claims all tasks that may start now, on all shards."""
+    return [
+        one
+        for shard in range(client.engine.shards)
+        for one in client.engine.run(claim(shard, claim_request(50))).claims
+    ]
+
+
+def test_a_limit_is_set_read_and_deleted(client: Client) -> None:
+    """A deleted limit is no longer listed."""
+    view = client.limits.set("openai", rate="100/min", concurrency=4)
+
+    assert (view.slot, view.is_exact, view.waiting, view.paused_ms) == ("openai", True, 0, 0)
+    assert client.limits.get("openai:some key").is_exact is False
+    assert [one.slot for one in client.limits.list()] == ["openai"]
+    client.limits.delete("openai")
+    assert client.limits.list() == []
+
+
+def test_an_unknown_limit_lists_the_known_ones(client: Client) -> None:
+    """A misspelt name is found at once."""
+    client.limits.set("openai", rate="100/min")
+
+    with raises_code("limit-not-found", match="openai"):
+        client.limits.get("opneai")
+    with raises_code("limit-not-found", match="openai"):
+        client.limits.delete("opneai")
+
+
+@pytest.mark.parametrize("seconds", [0, -1, float("inf"), "5", True, timedelta(days=400)])
+def test_an_invalid_pause_duration_is_refused(client: Client, seconds: Any) -> None:
+    """A duration must be positive and bounded; an indefinite pause has none."""
+    with raises_code("invalid-limit"):
+        client.limits.pause("openai", seconds)
+
+
+def test_a_pause_is_listed_until_it_is_resumed(client: Client) -> None:
+    """A name can be paused without a limit of that name."""
+    client.limits.pause("openai")
+    client.limits.pause("slow", timedelta(minutes=1))
+    paused = {view.slot: view.paused_ms for view in client.limits.list()}
+
+    assert paused["openai"] is None
+    assert 0 < (paused["slow"] or 0) <= 60_000
+    client.limits.resume("openai")
+    client.limits.resume("slow")
+    assert client.limits.list() == []
+
+
+def test_tasks_of_one_limit_go_to_one_shard(sharded_url: str) -> None:
+    """One shard can enforce the limit for all of them."""
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("openai", concurrency=3)
+        handles = [
+            client.tasks.enqueue("job", limits=[f"openai:{key}"]) for key in "ab" for _ in range(8)
+        ]
+
+        taken = Counter(one.spec.limits for one in claim_all(client))
+
+        assert taken == {("openai:a",): 3, ("openai:b",): 3}
+        assert len({shard_of(handle.id) for handle in handles}) <= 2
+        assert client.limits.get("openai:a").running == 3
+        assert client.limits.get("openai:b").waiting == 5
+
+
+def test_shards_share_the_limit_of_a_queue(sharded_url: str) -> None:
+    """Shard 0 counts for all, and `get` adds up those that wait."""
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("queue:default", concurrency=8)
+        client.tasks.enqueue_many([("job", {})] * 40)
+
+        assert len(ShardedNamespace(client).claim_all()) == 8
+        view = client.limits.get("queue:default")
+        assert (view.running, view.waiting) == (8, 32)
+        assert view.limit is not None
+        assert view.limit.concurrency == 8
+        client.limits.delete("queue:default")
+        assert len(claim_all(client)) == 32
+
+
+async def test_the_async_client_behaves_the_same(url: str) -> None:
+    """Each method is called once."""
+    async with coordq.connect_async(url) as client:
+        await client.limits.set("openai", budget="5/day")
+        await client.limits.pause("openai", 60)
+
+        (view,) = await client.limits.list()
+        assert view.paused_ms
+        await client.limits.resume("openai")
+        assert (await client.limits.get("openai")).paused_ms == 0
+        await client.limits.delete("openai")

@@ -1,0 +1,116 @@
+"""client.schedules, in both clients."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+import coordq
+from coordq import Client, TaskState
+from coordq.base.ids import shard_of
+from coordq.errors import Conflict, InvalidOption, QueueFull, ReadOnly
+from coordq.work.schedules import calls
+from coordq.work.tasks.shards.placement import shard_of_schedule
+from tests.raising import raises_code
+
+
+def test_the_lifecycle_of_a_schedule(client: Client) -> None:
+    """A schedule is added, triggered, paused, resumed and deleted."""
+    added = client.schedules.add("s", "job", {"n": 1}, every=timedelta(hours=1), queue="slow")
+    assert (added.change, added.state, added.name) == ("added", "active", "s")
+
+    handle = client.schedules.trigger("s")
+    assert (handle.get().queue, handle.get().args) == ("slow", {"n": 1})
+    handle.cancel()
+
+    (listed,) = client.schedules.list()
+    assert (listed.fired, listed.runs[0].state) == (1, TaskState.CANCELLED)
+    assert client.schedules.pause("s").next_ms is None
+    assert client.schedules.resume("s").next_ms == added.next_ms
+    client.schedules.delete("s")
+    assert client.schedules.list() == []
+
+
+async def test_the_async_client_behaves_the_same(url: str) -> None:
+    """Each method is called at least once."""
+    async with coordq.connect_async(url) as client:
+        added = await client.schedules.add("s", "job", {"n": 1}, every=3600)
+        handle = await client.schedules.trigger("s")
+        assert (await handle.get()).args == {"n": 1}
+        (listed,) = await client.schedules.list()
+        assert (await client.schedules.get("s")).fired == listed.fired == 1
+        assert (await client.schedules.pause("s")).state == "paused"
+        assert (await client.schedules.resume("s")).next_ms == added.next_ms
+        assert len(await client.schedules.next_runs("s", 3)) == 3
+        await client.schedules.delete("s")
+        with raises_code("schedule-not-found"):
+            await client.schedules.get("s")
+
+
+def test_pause_and_resume_are_idempotent(client: Client) -> None:
+    """A repeated call returns the same view."""
+    client.schedules.add("s", "job", every=3600)
+    paused = client.schedules.pause("s")
+
+    assert client.schedules.pause("s") == paused
+    active = client.schedules.resume("s")
+    assert client.schedules.resume("s") == active
+
+
+def test_a_replaced_schedule_stays_paused(client: Client) -> None:
+    """A deploy does not undo what an operator has done."""
+    client.schedules.add("s", "job", every=3600)
+    client.schedules.pause("s")
+
+    assert client.schedules.add("s", "job", every=60, replace=True).state == "paused"
+
+
+def test_next_runs_stops_at_the_end_of_the_schedule(client: Client) -> None:
+    """It may return fewer times than requested; a negative count is refused."""
+    now = client.schedules.add("probe", "job", every=3600).added_ms / 1000
+    client.schedules.add("s", "job", every=60, start=now + 100, end=now + 300)
+
+    moments = [when.timestamp() for when in client.schedules.next_runs("s", 10)]
+    assert moments == pytest.approx([now + 100 + 60 * n for n in range(4)], abs=0.01)
+    assert client.schedules.next_runs("s", 0) == []
+    with pytest.raises(InvalidOption):
+        client.schedules.next_runs("s", -1)
+
+
+def test_a_trigger_is_refused_like_an_enqueue(client: Client) -> None:
+    """It respects a full queue and read-only mode."""
+    client.schedules.add("s", "job", every=3600)
+    client.queues.set("default", max_backlog=1)
+    client.schedules.trigger("s")
+
+    with pytest.raises(QueueFull):
+        client.schedules.trigger("s")
+    client.engine.execute(0, "SET", f"cq:{{{client.namespace}.0}}:read-only", "operator x")
+    with pytest.raises(ReadOnly):
+        client.schedules.trigger("s")
+
+
+def test_an_unreadable_schedule_may_be_replaced(client: Client) -> None:
+    """It takes `replace=True`, so that nothing is overwritten by accident."""
+    client.schedules.add("s", "job", every=3600)
+    key = f"cq:{{{client.namespace}.0}}:schedule:s"
+    client.engine.execute(0, "DEL", key)
+    client.engine.execute(0, "SET", key, "junk")
+
+    with pytest.raises(Conflict):
+        client.schedules.add("s", "job", every=3600)
+    assert client.schedules.add("s", "job", every=3600, replace=True).state == "active"
+
+
+def test_many_schedules_are_all_listed(sharded_url: str) -> None:
+    """The list covers all pages of all shards, sorted by name."""
+    names = [f"s{number:03}" for number in range(2 * calls.PAGE)]
+    with coordq.connect(sharded_url) as client:
+        for name in names:
+            client.schedules.add(name, "job", every=3600)
+        task = client.schedules.trigger(names[0])
+
+        assert [view.name for view in client.schedules.list()] == names
+        assert shard_of(task.id) == shard_of_schedule(names[0], 4), "a schedule's own shard"
+        assert client.schedules.get(names[0]).runs[0].state is TaskState.READY

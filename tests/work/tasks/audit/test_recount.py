@@ -1,0 +1,118 @@
+"""Wrong counters are corrected: in one step, or in pages while a queue does not change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.tasks.audit.calls import AuditReport
+from tests.work.shard_client import ShardClient, task_request, task_requests
+from tests.work.tasks.audit.planted_errors import found_errors, run_audit
+
+LARGE = 2_100
+"""More entries than a queue may have to be counted in one step."""
+
+
+def fill(shard: ShardClient, amount: int, **options: Any) -> None:
+    """Enqueue tasks, 500 per call."""
+    for first in range(0, amount, 500):
+        shard.enqueue_requests(task_requests(min(500, amount - first), **options))
+
+
+@pytest.mark.parametrize("delay", [0, 600])
+def test_a_large_queue_without_changes_is_counted_in_pages(shard: ShardClient, delay: int) -> None:
+    """Exactly, even with tasks that have moved, or have two entries."""
+    fill(shard, LARGE, delay=delay)
+    for at, kind in enumerate(() if delay else ("release", "retry", "succeeded", "cancelled")):
+        shard.finish_one(shard.claim_by_id(entries_of(shard, 7 * at)), kind, delay_ms=60_000)
+    if not delay:
+        shard.claim_by_id(entries_of(shard, 500))
+    shard.set_queue_options(paused=True)
+    right = shard.queue()
+    for field in ("ready", "scheduled", "running", "bytes"):
+        shard.execute("HINCRBY", shard.key("queue:default"), field, 3)
+
+    found = run_audit(shard)
+
+    now = shard.queue()
+    assert len(found.findings) == 4
+    assert found.unsettled == []
+    assert (now.ready, now.scheduled, now.running, now.bytes) == (
+        right.ready,
+        right.scheduled,
+        right.running,
+        right.bytes,
+    )
+
+
+def test_a_large_queue_of_tenants_is_counted_list_by_list(shard: ShardClient) -> None:
+    """The ready lists of all tenants are pages of one queue."""
+    fill(shard, LARGE, tenant="large")
+    for number in range(20):
+        fill(shard, 3, tenant=f"small-{number}")
+    shard.claim(10)
+    right = shard.queue().ready
+    shard.execute("HINCRBY", shard.key("queue:default"), "ready", 3)
+
+    found = run_audit(shard)
+
+    assert [one.problem.partition(" was")[0] for one in found.findings] == ["ready"]
+    assert (shard.queue().ready, found.unsettled) == (right, [])
+
+
+def entries_of(shard: ShardClient, at: int) -> str:
+    """The entries of a ready list. A task that was claimed by id leaves its entry behind."""
+    return str(shard.execute("LINDEX", shard.key("ready:default:2job"), at)[:22].decode())
+
+
+def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> None:
+    """Pages of different times cannot be added up."""
+    fill(shard, LARGE)
+    shard.execute("HINCRBY", shard.key("queue:default"), "ready", 3)
+
+    def change(report: AuditReport) -> None:
+        if not report.unsettled:
+            shard.finish_one(shard.claim_only(), "succeeded")
+            shard.enqueue()  # so the queue stays large during the audit
+
+    report = Audit(shard.engine, after_step=change).run()
+
+    assert report.unsettled == ["default"]
+    assert shard.queue().ready == shard.execute("LLEN", shard.key("ready:default:2job")) + 3
+    assert found_errors(run_audit(shard))[0][1].startswith("ready was stored as")
+
+
+def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> None:
+    """Each counter is counted by itself, and there are few leases."""
+    fill(shard, LARGE)
+    shard.execute("HINCRBY", shard.key("queue:default"), "running", 3)
+
+    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
+
+    assert [wrong.split()[0] for _, wrong in found] == ["running"]
+
+
+def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
+    """It does not wait for a large one."""
+    fill(shard, LARGE)
+    shard.enqueue(queue="tiny")
+    shard.execute("HINCRBY", shard.key("queue:tiny"), "ready", 3)
+
+    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
+
+    assert found == [("tiny", "ready was stored as 4, but is 1")]
+
+
+def test_several_pages_of_dead_letters_and_limits_are_read(shard: ShardClient) -> None:
+    """Every index is read completely."""
+    fill(shard, 700, total_timeout=90)
+    for held in shard.claim(600).claims:
+        shard.finish_one(held, "failed")
+    shard.execute("ZREM", shard.key("dead"), *shard.execute("ZRANGE", shard.key("dead"), 0, 9))
+    shard.execute(
+        "ZADD", shard.key("dead"), *[word for n in range(10) for word in (1, task_request().id)]
+    )
+
+    assert len(run_audit(shard).findings) == 20

@@ -1,0 +1,202 @@
+"""tasks/reclaim_expired takes back expired claims, and stops tasks that kill workers."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq.errors import StaleEpoch
+from coordq.fleet.supervisor.calls import publish_epoch
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from tests.work.shard_client import ShardClient
+
+
+def crash_with(shard: ShardClient, task_id: str) -> Claim:
+    """Claim a task, and let the worker fall silent."""
+    claim = shard.claim_only()
+    assert claim.id == task_id
+    shard.expire_leases(claim)
+    shard.reclaim_expired()
+    return claim
+
+
+def test_an_expired_claim_returns_to_the_front(shard: ShardClient) -> None:
+    """The task has waited before. No attempt is counted, since the handler did not fail."""
+    first, _ = shard.enqueue(), shard.enqueue()
+    claim = shard.claim_only()
+    shard.expire_leases(claim)
+
+    assert shard.reclaim_expired().count == 1
+
+    task = shard.task(first)
+    assert (task.state.value, task.attempt, task.worker, task.fence) == ("ready", 0, None, 0)
+    assert shard.queue().reclaimed == 1
+    assert shard.claim_only().id == first
+
+
+def test_a_valid_lease_is_left_alone(shard: ShardClient) -> None:
+    """Only expired claims are taken back."""
+    shard.enqueue()
+    shard.claim_only()
+
+    assert shard.reclaim_expired().count == 0
+
+
+def test_a_call_reclaims_a_limited_number(shard: ShardClient) -> None:
+    """A crash of a large worker must not block Redis for long."""
+    for _ in range(5):
+        shard.enqueue()
+    shard.expire_leases(*shard.claim(5).claims)
+
+    assert [shard.reclaim_expired(limit=2).count for _ in range(4)] == [2, 2, 1, 0]
+
+
+def test_a_task_is_poisoned_by_its_third_crash(shard: ShardClient) -> None:
+    """A task that kills workers must not kill them all."""
+    task_id = shard.enqueue()
+    for crashes in (1, 2):
+        crash_with(shard, task_id)
+        assert (shard.state(task_id), shard.task(task_id).crashes) == ("ready", crashes)
+
+    crash_with(shard, task_id)
+
+    assert (shard.state(task_id), shard.task(task_id).reason) == ("failed", "poison")
+    assert shard.queue().failed == 1
+
+
+def test_an_expired_claim_of_a_live_worker_is_no_crash(shard: ShardClient) -> None:
+    """The reply to its claim was lost, so it never knew of the task."""
+    task_id = shard.enqueue()
+    claim = shard.claim_only(lease_ms=10_000)
+    shard.heartbeat(lease_ms=10_000)
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.task(task_id).crashes == 0
+
+
+def test_an_expiry_between_two_heartbeats_is_no_crash(shard: ShardClient) -> None:
+    """The last heartbeat was two seconds before, and its interval is two seconds."""
+    task_id = shard.enqueue()
+    claim = shard.claim_only(lease_ms=10_000)
+    shard.heartbeat(lease_ms=10_000)
+    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - 2000, "w1")
+    shard.execute("PEXPIRE", shard.key("worker:w1"), 28_000)
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.task(task_id).crashes == 0
+
+
+def test_an_expiry_one_lease_after_the_last_heartbeat_is_a_crash(shard: ShardClient) -> None:
+    """The worker has been silent since then."""
+    task_id = shard.enqueue()
+    claim = shard.claim_only(lease_ms=10_000)
+    shard.heartbeat(claim, lease_ms=10_000)
+    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - 10_001, "w1")
+    shard.execute("PEXPIRE", shard.key("worker:w1"), 19_999)
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.task(task_id).crashes == 1
+
+
+def test_an_expired_claim_of_an_unknown_worker_is_a_crash(shard: ShardClient) -> None:
+    """It never sent a heartbeat, so it counts as dead."""
+    task_id = shard.enqueue()
+    crash_with(shard, task_id)
+
+    assert shard.task(task_id).crashes == 1
+
+
+def test_a_task_to_be_cancelled_is_cancelled_when_its_worker_dies(shard: ShardClient) -> None:
+    """Nobody needs it."""
+    task_id = shard.enqueue()
+    claim = shard.claim_only()
+    shard.cancel(task_id)
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.state(task_id) == "cancelled"
+
+
+def test_a_task_over_its_total_timeout_is_dead_when_its_worker_dies(shard: ShardClient) -> None:
+    """Its time had passed before."""
+    task_id = shard.enqueue(total_timeout=100)
+    claim = shard.claim_only()
+    shard.make_due(f"y{task_id}")
+    shard.promote()
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.task(task_id).reason == "deadline"
+
+
+@pytest.mark.parametrize("command", [("SET", "junk"), ("DEL",), ("DEL", "RPUSH", "junk")])
+def test_a_lease_without_a_record_is_removed(shard: ShardClient, command: tuple[str, ...]) -> None:
+    """The record was deleted or overwritten; the other claims are reclaimed."""
+    shard.audit_at_end = False
+    shard.enqueue()
+    shard.enqueue()
+    spoilt, fine = shard.claim(2).claims
+    record = shard.key(f"t:{spoilt.id}")
+    if command[0] == "DEL":
+        shard.execute("DEL", record)
+    if command[-1] == "junk":
+        shard.execute(command[-2], record, "junk")
+    shard.expire_leases(spoilt, fine)
+
+    assert shard.reclaim_expired().count == 1
+    assert shard.state(fine.id) == "ready"
+    assert shard.execute("ZCARD", shard.key("lease")) == 0
+
+
+def test_reclaiming_wakes_a_worker(shard: ShardClient) -> None:
+    """An idle worker does not have to wait for its next check."""
+    shard.enqueue()
+    claim = shard.claim_only()
+    shard.execute("DEL", shard.key("marker:default:job"))
+    shard.expire_leases(claim)
+
+    shard.reclaim_expired()
+
+    assert shard.count_markers() == 1
+
+
+def test_workers_silent_for_a_day_are_forgotten(shard: ShardClient) -> None:
+    """Fleets that change often must not leave names behind for ever."""
+    shard.heartbeat()
+    shard.execute("ZADD", shard.key("workers"), shard.now_ms() - 25 * 3600 * 1000, "old")
+
+    shard.reclaim_expired()
+
+    assert shard.execute("ZRANGE", shard.key("workers"), 0, -1) == [b"w1"]
+
+
+def test_the_event_names_fence_and_worker(shard: ShardClient) -> None:
+    """So it can be found out later which worker lost the task."""
+    task_id = shard.enqueue()
+    claim = crash_with(shard, task_id)
+
+    expired = next(event for event in shard.events() if event.kind == "lease-expired")
+
+    assert (expired.subject, expired.detail) == (task_id, f"{claim.fence} w1/1")
+
+
+def test_a_former_leader_reclaims_nothing(shard: ShardClient) -> None:
+    """Its information is old; workers and the new leader reclaim."""
+    shard.enqueue()
+    shard.expire_leases(shard.claim_only())
+    shard.run(publish_epoch(0, 8))
+    before = shard.dump()
+
+    with pytest.raises(StaleEpoch):
+        shard.run(reclaim_expired(0, epoch=7))
+
+    assert shard.dump() == before
+    assert shard.reclaim_expired().count == 1

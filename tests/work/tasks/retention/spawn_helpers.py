@@ -1,0 +1,68 @@
+"""Spawns children for a claim, as a worker does for `ctx.spawn`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.base.ids import child_id
+from coordq.engine.call import Call
+from coordq.work.flows.calls import add_dependent_task
+from coordq.work.flows.model import Edge
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.spawn import as_spawn
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.calls.maintenance import promote_due
+from tests.work.shard_client import ShardClient, task_request
+
+
+def spawn_call(
+    parent: Claim,
+    key: str = "child",
+    args: dict[str, Any] | None = None,
+    *,
+    after: tuple[str, ...] = (),
+    detached: bool = False,
+    **options: Any,
+) -> Call[Any]:
+    """The call that spawns a task named "child"."""
+    request = task_request("child", args, id=child_id(parent.id, key), **options)
+    child = SpawnRequest(
+        "child", args, key, has_key=True, after=after, options=options, detached=detached
+    )
+    edges = [Edge(one) for one in after]
+    call: Call[Any] = add_dependent_task(request, edges) if after else enqueue(request)
+    return as_spawn(call, parent.key, child, request.id)
+
+
+def let_results_expire(shard: ShardClient) -> None:
+    """Act as if the result TTL of every succeeded or cancelled task had passed."""
+    for key in list(shard.keys_of_shard()):
+        record = key.startswith(shard.key("t:")) and shard.execute("GET", key)
+        if not record or record[:1] not in b"sc":
+            continue
+        if shard.execute("PTTL", key) > 0:
+            shard.execute("DEL", key)
+            continue
+        words = record.split(b" ", 5)
+        shard.execute("SET", key, b" ".join([*words[:4], b"1", words[5]]))
+        shard.execute("ZADD", shard.key("due"), "XX", 1, f"s{key[-22:]}")
+    run_due(shard)
+
+
+def run_due(shard: ShardClient) -> None:
+    """Do all that is due, as claims would."""
+    while shard.run(promote_due(shard.shard)).due_in_ms == 0:
+        pass
+
+
+def task_keys(shard: ShardClient) -> list[str]:
+    """The keys of records and of their links."""
+    kinds = tuple(map(shard.key, ("t:", "spawned:", "needs:", "needed-by:", "due")))
+    return [key for key in shard.keys_of_shard() if key.startswith(kinds)]
+
+
+def spawn(shard: ShardClient, parent: Claim, key: str = "child", **how: Any) -> str:
+    """Spawn a task, and return its id."""
+    result = shard.run(spawn_call(parent, key, **how))
+    return result.id if result else child_id(parent.id, key)

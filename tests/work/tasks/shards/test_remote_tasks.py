@@ -1,0 +1,138 @@
+"""A task waits for, keeps, spawns and cancels tasks of other shards."""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+
+import pytest
+
+from coordq.base.ids import child_id
+from coordq.errors import TaskCancelled
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import enqueue
+from tests.work.shard_client import task_request
+from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
+
+CHILD = SpawnRequest("job", {}, "child", has_key=True, after=(), options={})
+
+
+def start(shards: ShardedNamespace, *where: int) -> list[Claim]:
+    return [shards[shard].claim_by_id(shards[shard].enqueue()) for shard in where]
+
+
+def wait(shards: ShardedNamespace, waiter: Claim, *others: Claim) -> None:
+    ids = [one.id for one in others]
+    shards[0].run(keep_tasks(waiter.key, ids))
+    shards.finish(waiter, "suspend", json.dumps({"kind": "tasks", "key": "k", "ids": ids}).encode())
+
+
+def announce(shards: ShardedNamespace, parent: Claim) -> str:
+    task_id = child_id(parent.id, CHILD.key, 3)
+    shards[0].run(announce_spawn(parent.key, CHILD, task_id))
+    shards.deliver()
+    return task_id
+
+
+def create(shards: ShardedNamespace, parent: Claim, task_id: str) -> None:
+    call = enqueue(task_request(id=task_id, unique="one"))
+    assert shards[0].run(as_spawn(call, parent.key, CHILD, task_id)).id == task_id
+
+
+def test_a_task_resumes_when_the_last_has_ended(shards: ShardedNamespace) -> None:
+    """One ends before its shard knows of the wait. All are kept until the waiter is done."""
+    waiter, near, early, late = start(shards, 1, 1, 0, 2)
+    wait(shards, waiter, near, early, late)
+    for one in (early, near, late):
+        assert shards[1].state(waiter.id) == "suspended"
+        shards.audit()
+        shards.finish(one)
+        shards.deliver()
+
+    assert shards[0].execute("TTL", shards[0].key(f"t:{early.id}")) == -1
+    shards.finish(*shards.claim_all())
+    shards.deliver()
+    assert shards[0].execute("TTL", shards[0].key(f"t:{early.id}")) > 0
+    assert shards.keys("need", "remote-waits", "children", "outbox:") == []
+
+
+def test_a_wait_survives_a_lost_message(shards: ShardedNamespace) -> None:
+    """A failover may lose one."""
+    waiter, other = start(shards, 1, 2)
+    wait(shards, waiter, other)
+    shards[1].execute("DEL", shards[1].key("outbox:2"))
+    shards.finish(other)
+    shards.skip_time()
+
+    assert shards.state(waiter.id) == "ready"
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize("where", [(0, 1), (1, 2, 3), (1, 2, 2, 1)], ids=str)
+def test_a_cycle_is_found(
+    shards: ShardedNamespace, where: tuple[int, ...], *, at_once: bool
+) -> None:
+    """No shard sees all of it. The error names the whole way round."""
+    ring = start(shards, *where)
+    for waiter, other in pairwise([*ring, ring[0]]):
+        if not at_once:
+            assert "failed" not in {shards.state(one.id) for one in ring}
+        wait(shards, waiter, other)
+
+    failed, *_ = (one.id for one in ring if shards.state(one.id) == "failed")
+    error = shards[failed].task(failed).error or {}
+    assert sorted(error["path"]) == sorted(one.id for one in ring)
+
+
+@pytest.mark.parametrize(("outcome", "state"), [("succeeded", "ready"), ("failed", "cancelled")])
+def test_a_task_depends_on_several_shards(
+    shards: ShardedNamespace, outcome: str, state: str
+) -> None:
+    """Meanwhile `why` names the task that is left, and the audit sees no orphan."""
+    first, second = start(shards, 1, 2)
+    handle = shards.client.tasks.enqueue("job", depends_on=[first.id, second.id])
+    shards.finish(first)
+    shards.audit()
+    assert second.id in shards.client.tasks.why(handle.id)
+    shards.finish(second, outcome)
+
+    assert shards.state(handle.id) == state
+
+
+def test_a_child_on_another_shard_is_made_once(shards: ShardedNamespace) -> None:
+    """Although it has ended and was purged. Nothing is left when the parent has succeeded."""
+    (parent,) = start(shards, 1)
+    create(shards, parent, child := announce(shards, parent))
+    shards.finish(*shards.claim_all(), "failed")
+    shards.client.dead_letters.purge(everything=True)
+    shards.audit()
+    create(shards, parent, announce(shards, parent))
+
+    assert shards.state(child) == "failed"
+    shards.finish(parent)
+    shards.deliver()
+    assert shards.keys("need", "spawned", f"t:{child}") == []
+
+
+def test_a_child_on_another_shard_is_cancelled_with_its_parent(shards: ShardedNamespace) -> None:
+    """If the cancel comes between the two calls of a spawn, there is no child."""
+    parent, slow_parent = start(shards, 1, 2)
+    create(shards, parent, child := announce(shards, parent))
+    late_child = announce(shards, slow_parent)
+    for one in (parent, slow_parent):
+        shards[one.id].cancel(one.id)
+
+    assert shards.state(child) == "cancelled"
+    with pytest.raises(TaskCancelled):
+        create(shards, slow_parent, late_child)
+
+
+def test_a_cancel_reaches_other_shards_without_a_worker(shards: ShardedNamespace) -> None:
+    """Or the child would start as soon as there is one."""
+    (parent,) = start(shards, 1)
+    create(shards, parent, child := announce(shards, parent))
+    shards.client.tasks.cancel(parent.id)
+
+    assert shards[child].state(child) == "cancelled"

@@ -1,0 +1,223 @@
+"""A limit means what it says on any number of shards."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from coordq.engine.call import Call
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.shards.calls import (
+    apply_outbox,
+    claim_permitted,
+    grant_permits,
+    read_outbox,
+    refuse_all,
+)
+from tests.lost_reply import drop_next_reply, run_sync
+from tests.proxy import LossyProxy
+from tests.waiting import wait_until
+from tests.work.shard_client import claim_request
+from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
+
+
+def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
+    """Each task has a millisecond of its own."""
+    ids, later = [], 0
+
+    def is_later() -> bool:
+        return shards[0].now_ms() > later
+
+    for shard in where:
+        ids.append(shards[shard].enqueue())
+        later = shards[0].now_ms() + 2
+        wait_until(is_later, what="a later millisecond")
+    return ids
+
+
+@pytest.mark.parametrize("where", [(0, 1, 2, 3), (2, 2, 2, 2)], ids=["spread", "on-one"])
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("queue:default", {"concurrency": 3}),
+        ("task:job", {"rate": "3/day", "window": "sliding"}),
+        ("tenant", {"rate": "1/day", "burst": 3}),
+        ("api", {"budget": "3/366d"}),
+    ],
+)
+def test_as_many_start_as_the_limit_says(
+    shards: ShardedNamespace, name: str, settings: dict[str, Any], where: tuple[int, ...]
+) -> None:
+    """Neither more nor fewer, wherever they are, and although they were enqueued before it."""
+    ids = [shards[shard].enqueue(tenant="acme", limits=["api:a"]) for shard in where * 2]
+    shards.client.limits.set(name, **settings)
+
+    assert len(shards.claim_all() + shards.claim_all()) == 3
+    assert sum(view.waiting for view in shards.client.limits.list()) == 5
+    assert shards[ids[-1]].details(ids[-1]).limit_wait
+
+
+def test_the_oldest_task_of_any_shard_is_next(shards: ShardedNamespace) -> None:
+    """Shard 0 has no advantage, so no shard starves."""
+    shards.client.limits.set("task:job", concurrency=1)
+    ids = enqueue_in_order(shards, 0, 3, 3, 1, 0, 2, 3, 0)
+    started = []
+    for _ in ids:
+        (claim,) = shards.claim_all() + shards.claim_all()
+        started.append(claim.id)
+        shards.finish(claim)
+
+    assert started == ids
+
+
+@pytest.mark.parametrize("where", [(1, 2), (0, 1), (1, 0)], ids=str)
+@pytest.mark.parametrize("policy", ["skip", "cancel-newest", "cancel-oldest"])
+def test_a_policy_sees_all_shards(
+    shards: ShardedNamespace, policy: str, where: tuple[int, int]
+) -> None:
+    """The task that has to give way may be anywhere."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict=policy)
+    old, new = enqueue_in_order(shards, *where)
+    shards.claim(where[0])
+
+    assert shards.claim(where[1]) == shards.claim_all() == []
+    assert shards.state(new) == ("ready" if policy == "cancel-oldest" else "cancelled")
+    assert ("cancelling" in shards[old].event_kinds(old)) == (policy == "cancel-oldest")
+
+
+@pytest.mark.parametrize("policy", ["skip", "cancel-newest"])
+@pytest.mark.parametrize("shard", [0, 1, 2])
+def test_a_task_that_has_ended_pushes_nobody_out(
+    shards: ShardedNamespace, policy: str, shard: int
+) -> None:
+    """Its release is still in the outbox when the next one asks. Those after it do give way."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict=policy)
+    enqueue_in_order(shards, 1)
+    shards.finish(*shards.claim(1))
+    ids = enqueue_in_order(shards, shard)
+    assert [one.id for one in shards.claim(shard) + shards.claim_all()] == ids
+    late = enqueue_in_order(shards, 0, 2, 3)
+
+    assert shards.claim_all() == shards.claim_all() == []
+    assert {shards.state(one) for one in late} == {"cancelled"}
+
+
+def test_a_late_repeat_leaves_the_permit_to_a_restart(shards: ShardedNamespace) -> None:
+    """A worker froze before the reply. Its task keeps the slot, and another worker runs it."""
+    shards.client.limits.set("task:job", concurrency=1)
+    shards[1].enqueue()
+    verdicts = shards[0].run(grant_permits(shards[1].claim().permit_requests))
+    call = claim_permitted(1, claim_request(), verdicts)
+    shards[1].expire_leases(*shards[1].run(call).claims)
+    shards[1].reclaim_expired()
+    assert len(shards.claim(1)) == 1
+    shards[1].run(call)
+    shards[2].enqueue()
+
+    assert shards.claim_all() == []
+
+
+def test_why_counts_the_tasks_before_it_on_all_shards(shards: ShardedNamespace) -> None:
+    """Each is the first of its own shard."""
+    shards.client.limits.set("task:job", concurrency=1)
+    *_, last = enqueue_in_order(shards, 0, 1, 2, 3)
+    shards[3].heartbeat(info=b'{"queues":["default"],"agents":[{"tasks":["job"]}]}')
+    shards.claim_all()
+
+    assert "2 of the 3 tasks" in shards.client.tasks.why(last)
+
+
+def test_a_late_release_does_not_free_the_next_run(shards: ShardedNamespace) -> None:
+    """The request of a second run overtakes the message about the end of the first."""
+    shards.client.limits.set("task:job", concurrency=1)
+    shards[1].enqueue()
+    shards.finish(*shards.claim(1), "release")
+    assert len(shards.claim(1)) == 1
+    shards[2].enqueue()
+
+    assert shards.claim_all() == []
+
+
+def test_a_pause_by_a_handler_holds_everywhere(shards: ShardedNamespace) -> None:
+    """The provider has refused the whole fleet, not one shard."""
+    for shard in range(4):
+        shards[shard].enqueue(limits=["api"])
+    shards.finish(*shards.claim(2), "rate-limited", b"api", 600_000)
+
+    assert shards.claim_all() == []
+
+
+def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: LossyProxy) -> None:
+    """Each of the four scripts runs twice; the real cost of the run arrives once."""
+
+    def twice(call: Call[Any]) -> Any:
+        drop_next_reply(shards[0], proxy, call)
+        return run_sync(proxy.url, shards.client.engine.namespace, call)
+
+    shards.client.limits.set("task:job", concurrency=1, budget="100/366d")
+    shards[1].enqueue(cost=2)
+    verdicts = twice(grant_permits(shards[1].claim().permit_requests))
+    (claim,) = twice(claim_permitted(1, claim_request(), verdicts)).claims
+    shards[1].finish(TaskOutcome("succeeded", claim.id, claim.fence, b"1", units=7))
+    applied, _ = twice(apply_outbox(1, 0, twice(read_outbox(1, 0))))
+
+    view = shards.client.limits.get("task:job")
+    assert (view.spent, view.running, proxy.dropped) == (7, 0, 4)
+    assert shards[1].run(read_outbox(1, 0, applied=applied)) == []
+
+
+def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]:  # noqa: C901 - a case for each call
+    """Make calls in any order, and check the limits after each. Returns what runs in the end."""
+    running: list[Claim] = []
+    asked: list[Any] = []
+    answered: list[Any] = []
+    for _ in range(200):
+        for some in (running, asked, answered):
+            rng.shuffle(some)
+        shard = rng.randrange(4)
+        match rng.randrange(12):
+            case 0 | 1 | 2:
+                got = shards[shard].claim(2)
+                running += got.claims
+                asked += [(shard, got.permit_requests)] if got.permit_requests else []
+            case 3 | 4 if asked:
+                shard, requests = asked.pop()
+                verdicts = shards[0].run(grant_permits(requests))
+                answered.append((shard, rng.choice([verdicts] * 4 + [refuse_all(requests), []])))
+            case 5 | 6 if answered:
+                shard, verdicts = answered.pop()
+                running += shards[0].run(claim_permitted(shard, claim_request(), verdicts)).claims
+            case 7 | 8 if running:
+                shards.finish(running.pop(), rng.choice(["succeeded", "release"]))
+            case 9 | 10:
+                shards.deliver()
+            case 11 if shard == 0:
+                shards.skip_time()
+        assert len(running) <= 3
+        assert sum(bool(claim.spec.limits) for claim in running) <= 1
+    return running
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, seed: int) -> None:
+    """Workers stall or die between any two calls. Never too many run, and in the end all have."""
+    rng = random.Random(seed)
+    shards.client.limits.set("queue", concurrency=3)
+    shards.client.limits.set("api", concurrency=1)
+    ids = [shards[rng.randrange(4)].enqueue(limits=["api"][: n % 2]) for n in range(24)]
+    running = run_at_random(shards, rng)
+    shards.audit()
+    for _ in range(60):
+        for claim in running:
+            shards.finish(claim)
+        if not (running := shards.claim_all()):
+            if {shards.state(one) for one in ids} == {"succeeded"}:
+                break
+            shards.skip_time()
+    shards.skip_time()
+
+    assert {shards.state(one) for one in ids} == {"succeeded"}
+    assert shards.keys("slots:", "permit:", "limit-waiting:", "outbox:") == []

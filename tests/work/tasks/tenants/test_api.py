@@ -1,0 +1,90 @@
+"""client.tenants, in both clients and over several shards."""
+
+from __future__ import annotations
+
+import asyncio
+
+import coordq
+from coordq.work.tasks.tenants.calls import TenantView
+from tests.raising import raises_code
+
+
+def test_a_tenant_is_listed_after_its_first_task(client: coordq.Client) -> None:
+    """It has the default weight of 1 and shows its backlog."""
+    assert client.tenants.list() == []
+
+    client.tasks.enqueue("job", tenant="acme")
+
+    assert client.tenants.list() == [TenantView("acme", 1, started=0, backlog=1)]
+    assert client.tasks.get(client.tasks.enqueue("job", tenant="b").id).spec.tenant == "b"
+
+
+def test_a_weight_may_be_set_before_the_first_task(client: coordq.Client) -> None:
+    """An operator configures a tenant before it sends work."""
+    assert client.tenants.set_weight("acme", 2.5) == TenantView("acme", 2.5, started=0, backlog=0)
+    assert client.tenants.get("acme").to_json() == {
+        "name": "acme",
+        "weight": 2.5,
+        "started": 0,
+        "backlog": 0,
+        "queues": {},
+    }
+
+    client.tenants.delete("acme")
+
+    assert client.tenants.list() == []
+
+
+def test_a_weight_may_apply_to_one_queue(sharded_url: str) -> None:
+    """It can be set before the tenant and the queue exist, and deleted separately."""
+    with coordq.connect(sharded_url) as client:
+        assert client.tenants.set_weight("acme", 9, queue="mail").queues == {"mail": 9}
+        client.tenants.set_weight("acme", 2)
+        assert client.tenants.get("acme") == TenantView("acme", 2, 0, 0, {"mail": 9})
+
+        client.tenants.delete("acme", queue="mail")
+
+        assert client.tenants.get("acme").queues == {}
+        with raises_code("tenant-not-found", match="no weight of its own at queue 'mail'"):
+            client.tenants.delete("acme", queue="mail")
+        with raises_code("invalid-name"):
+            client.tenants.set_weight("acme", 1, queue="no spaces")
+
+
+def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
+    """Both `get` and `delete` name the command that lists tenants."""
+    for attempt in (client.tenants.get, client.tenants.delete):
+        with raises_code("tenant-not-found", match="coordq queue tenant list") as caught:
+            attempt("nobody")
+        assert caught.value.facts == {"tenant": "nobody"}
+
+
+def test_a_bad_weight_changes_nothing(client: coordq.Client) -> None:
+    """It is refused before any shard is written."""
+    with raises_code("invalid-limit"):
+        client.tenants.set_weight("acme", 0)
+
+    assert client.tenants.list() == []
+
+
+def test_the_async_client_behaves_the_same(redis_url: str, namespace: str) -> None:
+    """Each method is called at least once."""
+
+    async def run() -> None:
+        async with coordq.connect_async(redis_url, namespace=namespace) as client:
+            await client.tasks.enqueue("job", tenant="acme")
+            assert await client.tenants.set_weight("acme", 3) == TenantView("acme", 3, 0, 1)
+            assert await client.tenants.list() == [await client.tenants.get("acme")]
+            await client.tenants.delete("acme")
+            assert (await client.tenants.get("acme")).weight == 1
+
+    asyncio.run(run())
+
+
+def test_the_views_of_shards_are_merged() -> None:
+    """Counts are added up; the weight is the same on each shard."""
+    from coordq.work.tasks.tenants.calls import merge_tenants
+
+    parts = [TenantView("b", 1, 1, 1), TenantView("a", 3, 10, 2), TenantView("a", 3, 5, 4)]
+
+    assert merge_tenants(parts) == [TenantView("a", 3, 15, 6), TenantView("b", 1, 1, 1)]

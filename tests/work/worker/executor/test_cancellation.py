@@ -1,0 +1,296 @@
+"""Tests how running tasks are stopped: by their timeout, and from outside."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor.executor import Executor
+from tests.claims import (
+    RecordingReporter,
+    agent_of,
+    claim_of,
+    end_of,
+    error_of,
+    executed,
+    outcome_of,
+)
+from tests.waiting import wait_until_async
+
+
+def test_async_handler_is_cancelled_at_its_timeout_and_retried() -> None:
+    """Its cleanup is done before the outcome is reported."""
+    log: list[str] = []
+
+    async def slow() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            log.append("cleaned up")
+
+    late = end_of(slow, timeout_ms=20)
+
+    assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
+    assert "20ms" in error_of(late)["message"]
+    assert log == ["cleaned up"]
+    assert end_of(slow, timeout_ms=20, attempt=9).kind == "failed"
+
+
+def test_timeout_of_the_task_applies_if_the_producer_gave_none() -> None:
+    """The author of a handler knows best how long it may take."""
+
+    async def slow() -> None:
+        await asyncio.Event().wait()
+
+    agent, task = agent_of(slow, timeout=0.02)
+
+    assert error_of(outcome_of(agent, claim_of(task)))["reason"] == "timeout"
+
+
+def test_sync_handler_is_reported_at_its_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    """A thread cannot be stopped: its context is cancelled, and its later result is ignored."""
+    go, reporter, seen = threading.Event(), RecordingReporter(), []
+
+    def slow(ctx: Context) -> str:
+        seen.append(ctx)
+        go.wait(200)
+        ctx.log("too late")
+        return "too late"
+
+    agent, task = agent_of(slow)
+
+    async def steps(executor: Executor) -> TaskOutcome | None:
+        for timeout_ms in (20, 2_000, 100_000):  # a busy machine may need long to start a thread
+            end = await executor.run(claim_of(task, timeout_ms=timeout_ms))
+            if executor.stuck:
+                break
+        assert executor.stuck == 1
+        await wait_until_async(lambda: seen, what="the handler's first line")
+        assert seen[0].cancelled
+        go.set()
+        await wait_until_async(lambda: executor.stuck == 0)
+        await wait_until_async(lambda: "its result is dropped" in caplog.text, what="a warning")
+        return end
+
+    with caplog.at_level(logging.WARNING):
+        late = executed(agent, steps, reporter=reporter)
+
+    assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
+    assert reporter.reports == []
+
+
+def test_stuck_threads_do_not_block_others() -> None:
+    """After ten handlers that hang, a pool of one thread still works."""
+    go = threading.Event()
+
+    def hang() -> None:
+        go.wait(200)
+
+    agent, stuck = agent_of(hang)
+
+    @agent.task
+    def fine() -> int:
+        return 1
+
+    async def steps(executor: Executor) -> list[str]:
+        for _ in range(10):
+            await executor.run(claim_of(stuck, timeout_ms=10))
+        ends = [await executor.run(claim_of(fine)) for _ in range(20)]
+        go.set()
+        return [end.kind for end in ends if end]
+
+    assert executed(agent, steps, threads=1) == ["succeeded"] * 20
+
+
+def test_sync_handlers_share_the_threads_of_the_pool() -> None:
+    """Each sync handler needs a thread, and there is a limit."""
+    most, now, lock = [0], [0], threading.Lock()
+
+    def work(n: int) -> int:
+        with lock:
+            now[0] += 1
+            most[0] = max(most[0], now[0])
+        os.sched_yield()
+        with lock:
+            now[0] -= 1
+        return n
+
+    agent, task = agent_of(work)
+
+    async def steps(executor: Executor) -> list[bytes]:
+        runs = [executor.run(claim_of(task, n=n)) for n in range(200)]
+        return [end.body for end in await asyncio.gather(*runs) if end]
+
+    assert executed(agent, steps, threads=3) == [str(n).encode() for n in range(200)]
+    assert most[0] <= 3
+
+
+async def sleeper() -> None:
+    await asyncio.Event().wait()
+
+
+def stopped(fn: Callable[..., Any], *reasons: str, **settings: Any) -> TaskOutcome | None:
+    """Return the outcome of a run that is cancelled with these reasons after it has started."""
+    started = threading.Event()
+
+    async def started_async(*args: Any) -> Any:
+        started.set()
+        return await fn(*args)
+
+    def started_sync(*args: Any) -> Any:
+        started.set()
+        return fn(*args)
+
+    wrapper: Any = started_async if asyncio.iscoroutinefunction(fn) else started_sync
+    wrapper.__wrapped__ = fn
+    agent, task = agent_of(wrapper, name="task")
+
+    async def steps(executor: Executor) -> TaskOutcome | None:
+        claim = claim_of(task)
+        running = asyncio.create_task(executor.run(claim))
+        await asyncio.to_thread(started.wait, 60)
+        for reason in reasons:
+            assert executor.cancel(claim.key, reason)
+        end = await running
+        assert not executor.cancel(claim.key)
+        assert executor.running == 0
+        assert running.cancelling() == 0
+        return end
+
+    end: TaskOutcome | None = executed(agent, steps, **settings)
+    return end
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind", "stored"),
+    [
+        ("cancelled", "cancelled", "cancelled"),
+        ("the customer left", "cancelled", "cancelled"),
+        ("shutdown", "release", None),
+        ("deadline", "failed", "deadline"),
+        ("lost", None, None),
+    ],
+)
+@pytest.mark.parametrize("sync", [False, True])
+def test_reason_of_the_cancellation_decides_the_outcome(
+    reason: str,
+    kind: str | None,
+    stored: str | None,
+    sync: bool,  # noqa: FBT001
+) -> None:
+    """A cancel ends the task, a shutdown releases it, and a lost claim reports nothing."""
+    go = threading.Event()
+
+    def blocker() -> None:
+        go.wait(200)
+
+    end = stopped(blocker if sync else sleeper, reason)
+    go.set()
+
+    assert (end.kind if end else None) == kind
+    if stored:
+        assert error_of(end)["reason"] == stored
+    if reason == "the customer left":
+        assert error_of(end)["message"] == reason
+
+
+def test_first_reason_counts_unless_the_claim_is_lost() -> None:
+    """For a lost claim nothing may be reported."""
+    assert getattr(stopped(sleeper, "cancelled", "shutdown"), "kind", None) == "cancelled"
+    assert stopped(sleeper, "cancelled", "lost") is None
+
+
+def test_handler_cannot_turn_a_cancellation_into_a_success() -> None:
+    """Its work may be half done, and others already rely on its end."""
+
+    async def swallows() -> str:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return "fine"
+
+    async def breaks() -> str:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise ValueError("while cleaning up")
+
+    for fn in (swallows, breaks):
+        assert getattr(stopped(fn, "cancelled"), "kind", None) == "cancelled"
+        assert getattr(stopped(fn, "shutdown"), "kind", None) == "release"
+
+
+def test_handler_that_ignores_the_cancellation_is_cancelled_again() -> None:
+    """Otherwise one broad `except` would occupy a slot forever."""
+    tries: list[int] = []
+
+    async def stubborn() -> None:
+        while len(tries) < 3:
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                tries.append(1)
+
+    end = stopped(stubborn, "cancelled", grace_s=0.02)
+
+    assert getattr(end, "kind", None) == "cancelled"
+    assert len(tries) == 3
+
+
+def test_sync_handler_may_check_for_the_cancellation() -> None:
+    """It has no other way to end early."""
+    ended = threading.Event()
+
+    def polite(ctx: Context) -> None:
+        try:
+            while True:
+                ctx.raise_if_cancelled()
+                os.sched_yield()
+        finally:
+            ended.set()
+
+    assert getattr(stopped(polite, "cancelled"), "kind", None) == "cancelled"
+    assert ended.wait(60)
+
+
+def test_cancelling_an_unknown_claim_does_nothing() -> None:
+    """The message may be late, or meant for another child."""
+
+    async def steps(executor: Executor) -> bool:
+        return executor.cancel("no|1")
+
+    assert executed(Agent("a"), steps) is False
+
+
+def test_cancellation_of_the_executor_itself_is_passed_on() -> None:
+    """The handler still cleans up."""
+    log: list[str] = []
+
+    async def careful() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            log.append("cleaned up")
+
+    agent, task = agent_of(careful)
+
+    async def steps(executor: Executor) -> None:
+        running = asyncio.create_task(executor.run(claim_of(task)))
+        await asyncio.sleep(0.01)
+        running.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await running
+        assert executor.running == 0
+
+    executed(agent, steps)
+    assert log == ["cleaned up"]

@@ -1,0 +1,76 @@
+"""Tests that a child never holds more claims than its concurrency allows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from coordq.base.ids import new_id
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.spec import TaskSpec
+from coordq.work.worker.executor.slots import Slots
+from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
+
+
+@pytest.fixture
+def table() -> Iterator[SharedClaimTable]:
+    """A table for three claims."""
+    table = SharedClaimTable.create(slots=3, shards=1)
+    yield table
+    table.close()
+
+
+def a_claim() -> Claim:
+    task_id = new_id()
+    return Claim(task_id, 1, 1, 1, 0, TaskSpec("default", "echo"), b"{}", f"{task_id}|1")
+
+
+def test_reserved_slots_cannot_be_reserved_again(table: SharedClaimTable) -> None:
+    """Two parallel requests must not claim more than there is room for."""
+    slots = Slots(table, 3)
+
+    assert slots.reserve(2) == 2
+    assert slots.reserve(2) == 1
+    assert slots.reserve(2) == 0
+
+
+def test_claim_is_in_the_table_until_it_is_removed(table: SharedClaimTable) -> None:
+    """It must survive a crash until its outcome is acknowledged."""
+    slots = Slots(table, 3)
+    active = slots.add(a_claim(), phase=ClaimPhase.RUNNING)
+    assert [found.member for found in table.claims()] == [active.claim.key]
+
+    slots.remove(active)
+
+    assert table.claims() == []
+    assert slots.free == 3
+
+
+def test_waiting_claim_is_marked_until_it_starts(table: SharedClaimTable) -> None:
+    """A task whose handler had not started did not cause the crash of its process."""
+    slots = Slots(table, 3)
+    active = slots.add(a_claim(), phase=ClaimPhase.WAITING)
+    assert table.claims()[0].phase is ClaimPhase.WAITING
+
+    slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=5)
+
+    (found,) = table.claims()
+    assert (found.phase, found.deadline_ns) == (ClaimPhase.SUSPECT, 5)
+
+
+def test_wait_until_empty_includes_reserved_slots(table: SharedClaimTable) -> None:
+    """A child that ended while a claim is in transit would lose the task."""
+
+    async def leave() -> bool:
+        slots = Slots(table, 3)
+        reserved = slots.reserve(1)
+        leaving = asyncio.create_task(slots.wait_until_empty())
+        await asyncio.sleep(0)
+        early = leaving.done()
+        slots.release(reserved)
+        await asyncio.wait_for(leaving, 5)
+        return early
+
+    assert asyncio.run(leave()) is False

@@ -1,0 +1,97 @@
+"""Tests of the messages between a worker's parent and its children."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+from coordq.work.worker import ipc
+from coordq.work.worker.ipc import IPCConnection, Message
+
+
+def test_messages_arrive_whole_and_in_order() -> None:
+    """Also a message that is larger than a buffer."""
+    large = {"event": "ready", "agents": ["x" * 200_000]}
+
+    async def talk() -> list[Message]:
+        ours, theirs = socket.socketpair()
+        here, there = await IPCConnection.open(ours), await IPCConnection.open(theirs)
+        here.send(large)
+        here.send({"do": "drain"})
+        received = []
+        async for message in there.messages():
+            received.append(message)
+            if len(received) == 2:
+                break
+        here.close()
+        there.close()
+        return received
+
+    assert asyncio.run(talk()) == [large, {"do": "drain"}]
+
+
+def test_messages_end_when_the_other_process_ends() -> None:
+    """Otherwise an orphaned child would hold its claims forever."""
+
+    async def talk() -> list[Message]:
+        ours, theirs = socket.socketpair()
+        there = await IPCConnection.open(theirs)
+        ours.sendall(b'{"do": "drain"}\n{"do": "st')
+        ours.close()
+        received = [message async for message in there.messages()]
+        there.close()
+        return received
+
+    assert asyncio.run(talk()) == [{"do": "drain"}]
+
+
+def test_invalid_line_is_skipped() -> None:
+    """A handler that writes into the wrong file descriptor must not bring down the child."""
+
+    async def talk() -> list[Message]:
+        ours, theirs = socket.socketpair()
+        there = await IPCConnection.open(theirs)
+        ours.sendall(b'hello\n[1]\n\xff\n{"do": "stop"}\n')
+        ours.close()
+        received = [message async for message in there.messages()]
+        there.close()
+        return received
+
+    assert asyncio.run(talk()) == [{"do": "stop"}]
+
+
+def test_sending_to_a_dead_process_does_nothing() -> None:
+    """The parent may have died a moment ago; its child must still release its claims."""
+
+    async def talk() -> None:
+        ours, theirs = socket.socketpair()
+        here = await IPCConnection.open(ours)
+        theirs.close()
+        for _ in range(3):
+            here.send({"event": "idle"})
+            await here.flush()
+        here.close()
+
+    asyncio.run(talk())
+
+
+def test_receive_reads_one_line_only() -> None:
+    """A child reads its settings before it has an event loop; the rest belongs to the loop."""
+    ours, theirs = socket.socketpair()
+    ours.sendall(ipc.encode({"do": "start"}) + ipc.encode({"do": "drain"}))
+
+    first = ipc.receive(theirs)
+
+    assert first == {"do": "start"}
+    assert theirs.recv(100) == ipc.encode({"do": "drain"})
+    ours.close()
+    theirs.close()
+
+
+def test_receive_returns_none_when_the_parent_has_died() -> None:
+    """A child must end with its parent."""
+    ours, theirs = socket.socketpair()
+    ours.close()
+
+    assert ipc.receive(theirs) is None
+    theirs.close()

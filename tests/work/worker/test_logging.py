@@ -1,0 +1,120 @@
+"""A worker's log says what failed, and which task wrote each line."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from coordq import Client
+from tests.fixtures.processes import NewWorker
+from tests.pages import read_page
+
+HOSTILE = "a\x1b[2J\x9b\r\nFORGED"
+MODES = ("on_loop", "in_thread", "isolated")
+AGENT = """
+import asyncio, logging, os, pathlib
+from coordq import Agent, Batch
+
+agent = Agent("logger")
+log = logging.getLogger("app")
+cycle = []
+cycle.append(cycle)
+
+def work(text):
+    odd = {"path": pathlib.Path("p"), "nan": float("nan"), "cycle": cycle, "task_id": "mine"}
+    log.info("got %s", text, extra={"order": 7, **odd})
+    raise ValueError(text)
+
+@agent.task
+async def on_loop(text: str) -> None:
+    await asyncio.sleep(0)
+    work(text)
+
+@agent.task
+def in_thread(text: str) -> None:
+    work(text)
+
+@agent.task(isolation="process")
+def isolated(text: str) -> None:
+    work(text)
+
+@agent.task(batch=Batch(size=2, delay=30))
+async def batched(text: list[str]) -> None:
+    work(text[0])
+
+@agent.task(timeout=0.05)
+async def slow(text: str) -> None:
+    await asyncio.Event().wait()
+
+@agent.on(max_deliveries=1)
+async def hear(text: str) -> None:
+    work(text)
+"""
+
+
+def targets(folder: Path, source: str = AGENT) -> tuple[str]:
+    (folder / "logging_agent.py").write_text(source)
+    return (str(folder / "logging_agent.py"),)
+
+
+def enqueue(client: Client, name: str, attempts: int = 1) -> str:
+    return client.tasks.enqueue(name, {"text": HOSTILE}, max_attempts=attempts).id
+
+
+def test_text_names_the_task_and_cannot_be_forged(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Wherever a handler runs, and whatever it logs or raises; each failure is there once."""
+    ids = {name: enqueue(client, name) for name in MODES}
+    retried, slow = enqueue(client, "on_loop", 2), enqueue(client, "slow")
+    worker = new_worker(targets=targets(tmp_path))
+    client.bus.send("logger", {"text": HOSTILE})
+    worker.wait_for("failed on attempt 1", times=6)
+    worker.stop()
+    log = worker.log()
+
+    for name, task_id in ids.items():
+        assert f"[app] task {task_id} ({name}): got a\\x1b[2J\\x9b\\r\\nFORGED\n" in log
+        assert log.count(f"error: task {task_id} ({name}) failed on attempt 1 of 1") == 1
+        assert f", in {name}\n" in log
+    assert f"warning: task {retried} (on_loop) failed on attempt 1 of 2, retry in" in log
+    assert f"{slow} (slow) failed on attempt 1 of 1, no retry: TimedOut" in log
+    assert re.search(r"error: message \S+ \(@logger.hear\) failed", log)
+    for line in log.splitlines():
+        assert line.isprintable()
+        assert re.match(r"\d\d:\d\d:\d\d worker |  \| ", line)
+
+
+def test_json_has_the_task_and_extra_fields(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """No value of `extra=` costs the line or replaces a field of coordq."""
+    ids = {name: enqueue(client, name) for name in MODES}
+    batch = {enqueue(client, "batched") for _ in range(2)}
+    worker = new_worker(targets=targets(tmp_path), log_format="json")
+    worker.wait_for("failed on attempt 1", times=5)
+    worker.stop()
+    entries = [json.loads(line) for line in worker.log().splitlines()]
+
+    for name, task_id in ids.items():
+        own, failure = (one for one in entries if one.get("task_id") == task_id)
+        assert (own["task_name"], own["attempt"], own["message"]) == (name, 1, f"got {HOSTILE}")
+        assert (own["order"], own["path"], own["nan"]) == (7, "p", "NaN")
+        assert own["extra_task_id"] == "mine"
+        assert (failure["level"], failure["task_name"], failure["attempt"]) == ("error", name, 1)
+        assert "raise ValueError(text)" in failure["traceback"]
+    assert [set(one["task_ids"]) for one in entries if "task_ids" in one] == [batch]
+
+
+def test_the_documented_configuration_works(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Failures are logged even if the application disables the existing loggers."""
+    page = read_page("production/logging")
+    agent, configuration, _ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    task_id = client.tasks.enqueue("charge", {"order": 1}, max_attempts=1).id
+    worker = new_worker(targets=targets(tmp_path, configuration.replace("False", "True") + agent))
+    worker.wait_for(f"ERROR charge[{task_id}]")
+
+    assert f"INFO charge[{task_id}] 'charging'" in worker.log()

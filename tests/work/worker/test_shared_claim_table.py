@@ -1,0 +1,166 @@
+"""Tests of the claim table that a parent reads while its child writes, or after it has died."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coordq.base.ids import new_id
+from coordq.work.worker.shared_claim_table import (
+    SLOT_SIZE,
+    ClaimPhase,
+    ClaimRecord,
+    CounterField,
+    SharedClaimTable,
+)
+from tests.waiting import wait_until
+
+FENCES = st.integers(min_value=0, max_value=2**53)
+MEMBERS = st.builds(lambda fence: f"{new_id()}|{fence}", FENCES)
+
+
+@pytest.fixture
+def table() -> Iterator[SharedClaimTable]:
+    """A table for four claims on two shards."""
+    table = SharedClaimTable.create(slots=4, shards=2)
+    yield table
+    table.close()
+
+
+@given(MEMBERS, st.sampled_from(ClaimPhase), st.integers(min_value=0, max_value=2**62))
+def test_written_claim_is_read(member: str, phase: ClaimPhase, deadline_ns: int) -> None:
+    """A claim passes through unchanged: it is released after a crash."""
+    table = SharedClaimTable.create(slots=2, shards=1)
+    table.write(1, member.encode(), phase=phase, deadline_ns=deadline_ns)
+
+    (found,) = table.claims()
+    table.close()
+
+    assert (found.slot, found.member, found.phase, found.deadline_ns) == (
+        1,
+        member,
+        phase,
+        deadline_ns,
+    )
+
+
+def test_cleared_slot_is_empty(table: SharedClaimTable) -> None:
+    """A finished task must not be given back again."""
+    table.write(0, f"{new_id()}|1".encode())
+
+    table.clear(0)
+
+    assert table.claims() == []
+
+
+def test_reused_slot_does_not_contain_the_old_claim(table: SharedClaimTable) -> None:
+    """A lost claim is cancelled only if its slot has not been reused since."""
+    table.write(0, f"{new_id()}|1".encode())
+    (old,) = table.claims()
+    assert table.contains(old)
+
+    table.write(0, f"{new_id()}|2".encode())
+
+    assert not table.contains(old)
+
+
+@given(st.integers(min_value=0, max_value=SLOT_SIZE - 1), MEMBERS, MEMBERS)
+def test_half_written_slot_is_ignored(cut: int, before: str, after: str) -> None:
+    """A child that is killed during a write leaves the old claim, the new one, or none."""
+    table = SharedClaimTable.create(slots=1, shards=1)
+    table.write(0, before.encode())
+    old = os.pread(table.fd, SLOT_SIZE, _origin(table))
+    table.write(0, after.encode())
+    new = os.pread(table.fd, SLOT_SIZE, _origin(table))
+
+    os.pwrite(table.fd, new[:cut] + old[cut:], _origin(table))
+    read = {found.member for found in table.claims()}
+    table.close()
+
+    assert read <= {before, after}
+
+
+@pytest.mark.integration
+def test_reader_never_sees_a_mixture_of_two_writes() -> None:
+    """The parent reads while the child writes, without a lock."""
+    table = SharedClaimTable.create(slots=1, shards=1)
+    seen: set[ClaimRecord] = set()
+    code = """
+import sys
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+table = SharedClaimTable.attach(int(sys.argv[1]))
+members = [(letter * 22 + "|" + digit * 16).encode() for letter, digit in zip("abcdef", "123456")]
+while True:
+    for at, member in enumerate(members):
+        table.write(0, member, deadline_ns=at)
+"""
+    command = [sys.executable, "-c", code, str(table.fd)]
+    with subprocess.Popen(command, pass_fds=(table.fd,)) as writer:
+        try:
+            wait_until(lambda: _read(table, seen) > 1, what="it to write while we read")
+        finally:
+            writer.kill()
+
+    whole = {(letter * 22 + "|" + digit * 16, at) for at, (letter, digit) in _numbered()}
+    assert {(found.member, found.deadline_ns) for found in seen} <= whole
+    table.close()
+
+
+@pytest.mark.integration
+def test_table_outlives_its_writer() -> None:
+    """The parent releases what a killed child held."""
+    table = SharedClaimTable.create(slots=1, shards=1)
+    member = f"{new_id()}|77"
+    code = """
+import os, signal, sys
+from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
+table = SharedClaimTable.attach(int(sys.argv[1]))
+table.put(CounterField.STARTED, 5)
+table.write(0, sys.argv[2].encode())
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+    subprocess.run(
+        [sys.executable, "-c", code, str(table.fd), member], pass_fds=(table.fd,), check=False
+    )
+
+    assert [found.member for found in table.claims()] == [member]
+    assert table.get(CounterField.STARTED) == 5
+    table.close()
+
+
+def test_each_shard_is_confirmed_separately(table: SharedClaimTable) -> None:
+    """One unreachable shard must not affect the others."""
+    table.confirm(1, 123)
+
+    assert [table.confirmed_ns(shard) for shard in range(2)] == [0, 123]
+
+
+def test_other_files_are_refused(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A wrong file descriptor must not be written to."""
+    path = tmp_path_factory.mktemp("table") / "file"
+    path.write_bytes(bytes(4096))
+    fd = os.open(path, os.O_RDWR)
+
+    with pytest.raises(ValueError, match="not a claim table"):
+        SharedClaimTable.attach(fd)
+    os.close(fd)
+
+
+def _read(table: SharedClaimTable, seen: set[ClaimRecord]) -> int:
+    """Read very often; return how many different claims were seen by now."""
+    seen.update(found for _ in range(100_000) if (found := table.read(0)) is not None)
+    return len(seen)
+
+
+def _origin(table: SharedClaimTable) -> int:
+    return os.fstat(table.fd).st_size - table.slots * SLOT_SIZE
+
+
+def _numbered() -> Iterator[tuple[int, tuple[str, str]]]:
+    return enumerate(zip("abcdef", "123456", strict=True))

@@ -1,0 +1,47 @@
+"""Tests of the defaults and checks of a worker's settings."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordq.errors import InvalidInput
+from coordq.work.worker.settings import WorkerSettings
+
+
+@pytest.mark.parametrize(("beat_s", "lease_s"), [(2.0, 10.0), (0.5, 2.5), (60.0, 300.0)])
+def test_lease_defaults_to_five_heartbeats(beat_s: float, lease_s: float) -> None:
+    """A shorter interval also returns lost tasks sooner."""
+    settings = WorkerSettings(("x",), beat_s=beat_s)
+    settings.check()
+
+    assert settings.lease_s == lease_s
+    assert WorkerSettings.from_dict(settings.to_dict()) == settings
+
+
+def test_explicit_lease_is_kept() -> None:
+    """Also in the settings that are passed to a child."""
+    settings = WorkerSettings(("x",), beat_s=0.5, lease_s=30)
+
+    assert settings.lease_s == WorkerSettings.from_dict(settings.to_dict()).lease_s == 30
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"lease_s": 5.9},
+        {"lease_s": -1},
+        {"beat_s": 0},
+        {"beat_s": -1},
+        {"beat_s": 4000},
+        {"zone": "no spaces"},
+        {"zone": "x" * 101},
+        {"zone": "-x"},
+        {"zone": "a,b"},
+    ],
+)
+def test_invalid_settings_are_refused(wrong: dict[str, Any]) -> None:
+    """For example a lease shorter than three heartbeats, or a zone with a space."""
+    with pytest.raises(InvalidInput):
+        WorkerSettings(("x",), **wrong).check()
