@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
@@ -20,11 +20,15 @@ from coordq.coordination.memory.stores.model import MemoryStoreProtocol as Store
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.errors import ColdStoreUnreachable
 
+if TYPE_CHECKING:
+    from coordq.coordination.memory.stores.postgres_store import PostgresStore
+
+
 ALL = RowFilter()
 EAST, NORTH = pack_vector([1, 0]), pack_vector([0, 1])
 
 
-def postgres_store(url: str, namespace: str) -> Store:
+def postgres_store(url: str, namespace: str) -> PostgresStore:
     """Imports psycopg, which the quick tests do not have, only when it is needed."""
     from coordq.coordination.memory.stores.postgres_store import PostgresStore
 
