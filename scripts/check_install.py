@@ -35,7 +35,7 @@ PLATFORMS: Final = {
     "macosx_11_0_x86_64": {"sys_platform": "darwin", "platform_machine": "x86_64"},
     "macosx_11_0_arm64": {"sys_platform": "darwin", "platform_machine": "arm64"},
 }
-DEVELOPMENT_EXTRAS: Final = {"test", "lint", "dev"}
+DEVELOPMENT_EXTRAS: Final = {"test", "lint", "docs", "dev"}
 """`.ci/run` itself installs and uses these."""
 HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
 """The environment variables with which this machine reaches the Hugging Face hub."""

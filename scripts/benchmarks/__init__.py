@@ -1,1 +1,1 @@
-"""Benchmarks: `scripts/bench.py` runs them; other programs in `scripts/` use the processes."""
+"""Benchmarks: `scripts/bench.py` runs them; the drills use their processes too."""

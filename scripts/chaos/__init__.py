@@ -1,6 +1,6 @@
 """Chaos tests: a working fleet, faults injected by a seeded schedule, and checks of what happened.
 
-`scripts/run_chaos.py` and `scripts/soak.py` run them:
+`scripts/run.py chaos` and `scripts/run.py soak` run them:
 
 - `fault_schedule` draws from a seed which faults come when, and to which process.
 - `system` starts a private Redis, workers, supervisors and producers. Each process reaches Redis

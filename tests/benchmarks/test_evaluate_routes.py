@@ -1,4 +1,4 @@
-"""Tests of scripts/evaluate_routes.py."""
+"""Tests of scripts/run.py evaluate-routes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from evaluate_routes import main
+from benchmarks.routes.evaluate_routes import main
 
 LABELLED = """
 routes:

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.coordination.partition_client import SETTINGS
-from benchmarks.coordination.partition_history import (
+from chaos.drills.partition_client import SETTINGS
+from chaos.drills.partition_history import (
     CHANGES,
     NEED_MAJORITY,
     PartitionHistory,
@@ -18,7 +18,7 @@ from benchmarks.coordination.partition_history import (
     check_supervisors,
     read_calls,
 )
-from benchmarks.partition_verdict import PartitionTimes
+from chaos.drills.partition_verdict import PartitionTimes
 from coordq.work.tasks.events.model import Event
 
 TIMES = PartitionTimes(split=10_000, cut=10_010, healed=20_000)

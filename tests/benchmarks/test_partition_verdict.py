@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.partition_verdict import PartitionTimes, PartitionVerdict, judge
+from chaos.drills.partition_verdict import PartitionTimes, PartitionVerdict, judge
 from coordq.work.tasks.events.model import Event
 
 SPLIT, READ_ONLY, HEALED = 10_000, 13_000, 20_000

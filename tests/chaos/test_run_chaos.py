@@ -1,4 +1,4 @@
-"""`scripts/run_chaos.py`: what it prints, what it refuses, and that it leaves nothing behind."""
+"""`scripts/run.py chaos`: what it prints, what it refuses, and that it leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from run_chaos import main
+from chaos.run_chaos import main
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-PROGRAM = [sys.executable, str(Path(__file__).parents[2] / "scripts" / "run_chaos.py")]
+PROGRAM = [sys.executable, str(Path(__file__).parents[2] / "scripts" / "run.py"), "chaos"]
 SMALL = ["--tasks", "60", "--faults", "2", "--duration", "2s", "--workers", "1"]
 SMALL += ["--supervisors", "0", "--only", "lost-reply,reset"]
 

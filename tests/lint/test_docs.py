@@ -7,39 +7,32 @@ the code changes, `REWRITE=1 ./scripts/test tests/lint/test_docs.py` writes them
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
 import os
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import click
 import pytest
 
 import coordq
+from _stage_docs import all_pages, commands, first_line
 from coordq import errors
 from coordq.base import features
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import agent_keys, keys
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.work.tasks.model import NEXT, TERMINAL
 from tests.lua_keys import LUA_KEYS
 
 ROOT = Path(__file__).parents[2]
+FOLDERS = ("coordq", "docs", "lua", "scripts", "tests", "workers")
 DOCUMENTS = sorted(
-    path
-    for pattern in (
-        "*.md",
-        "coordq/**/*.md",
-        "lua/*.md",
-        "workers/*.md",
-        "scripts/*/*.md",
-        "tests/*/*.md",
-    )
-    for path in ROOT.glob(pattern)
+    [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.md"))]
 )
 ALL_WORDS = "\n".join(path.read_text() for path in DOCUMENTS)
 README = (ROOT / "README.md").read_text()
@@ -47,6 +40,12 @@ FIGURES = (ROOT / "docs/explanation/figures.md").read_text()
 COMMANDS = (ROOT / "docs/reference/command-line.md").read_text()
 README_MAX = 220
 """Lines: a visitor reads no more before deciding."""
+FEATURE_README_MAX = 40
+EXAMPLE_PATHS = {
+    *("_shared.py", "celery_app.py", "coordq_app.py", "cron_config.py", "greet.py", "manage.py"),
+    *("redis.py", "rq_app.py", "setup.py", "workers/bill.py"),
+}
+"""Files of an application, which the pages use as examples."""
 INTERNAL = {
     "client.breakers.begin_call",
     "client.breakers.bulkhead",
@@ -130,7 +129,7 @@ MEASUREMENT = re.compile(
 
 def figures_without_conditions(page: str) -> list[str]:
     """Measurements in sections that name no command, or on a page that names no machine."""
-    has_machine = re.search(r"\d (?:\w+ )?cores|FIGURES\.md", page)
+    has_machine = re.search(r"\d (?:\w+ )?cores|figures\.md", page)
     return [
         figure
         for section in re.split(r"^## ", page, flags=re.MULTILINE)
@@ -168,21 +167,6 @@ def test_every_program_that_is_named_exists() -> None:
 # -- completeness --------------------------------------------------------------------------------
 
 
-def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, click.Command]]:
-    """Every command, as it is typed."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None, name
-        path = f"{words} {name}"
-        if not isinstance(command, click.Group):
-            yield path, command
-            continue
-        if command.invoke_without_command:
-            yield path, command
-        yield from commands(command, path)
-
-
 @pytest.mark.parametrize("command", [path for path, _ in commands(cli)])
 def test_every_command_is_documented(command: str) -> None:
     """A command that no page names is found by nobody; the README has its first word."""
@@ -194,7 +178,7 @@ def settings() -> set[str]:
     """Every environment variable that the package reads by name."""
     source = "\n".join(
         path.read_text()
-        for folder in ("coordq", "fleet", "workers")
+        for folder in ("coordq", "workers")
         for path in (ROOT / folder).rglob("*.py")
     )
     read = re.findall(r'(?:settings\.get\(|^SETTING: Final = )"(\w+)"', source, re.MULTILINE)
@@ -208,7 +192,7 @@ def test_every_setting_is_documented(setting: str) -> None:
 
 
 def test_every_method_is_documented(redis_url: str) -> None:
-    """The client's README names each method in the section of its API."""
+    """The client's page names each method in the section of its API."""
     text = (ROOT / "docs/reference/client.md").read_text()
     parts = re.split(r"^(?=`client\.)", text, flags=re.MULTILINE)[1:]
     documented = {part.split("`")[1]: part for part in parts}
@@ -252,6 +236,42 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
+def test_every_page_is_in_the_navigation() -> None:
+    """The site lists its pages in mkdocs.yml. Files of the checkout are reached by links."""
+    listed = set(re.findall(r"- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
+    pages = {str(page) for page in all_pages()}
+
+    assert {page for page in pages if not page.startswith("source/")} <= listed <= pages
+
+
+def test_every_feature_has_a_short_readme() -> None:
+    """A maintainer who opens a folder learns on one screen what it does and what must hold."""
+    groups = ("work", "fleet", "coordination", "integrations", "interfaces")
+    folders = [ROOT / "coordq/base", ROOT / "coordq/engine"] + [
+        path.parent for group in groups for path in (ROOT / "coordq" / group).glob("*/__init__.py")
+    ]
+
+    for folder in folders:
+        assert len((folder / "README.md").read_text().splitlines()) <= FEATURE_README_MAX, folder
+
+
+@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_every_path_that_is_named_exists(path: Path) -> None:
+    """Files move. A path in backticks is the end of a path in the checkout, or an example."""
+    named = re.findall(r"`(?:\./)?([\w./-]+)`", path.read_text())
+    ours = re.compile(rf"(?:{'|'.join(FOLDERS)})/.*|.*\w(?:/|\.py|\.lua|\.md)")
+
+    assert {name.rstrip("/") for name in named if ours.fullmatch(name)} - known_paths() == set()
+
+
+@functools.cache
+def known_paths() -> set[str]:
+    """The examples, and each file and folder of the checkout with none to all of its parents."""
+    paths = [*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
+    parts = [path.relative_to(ROOT).parts for path in paths]
+    return EXAMPLE_PATHS | {"/".join(one[start:]) for one in parts for start in range(len(one))}
+
+
 def test_the_tutorial_lists_every_chapter() -> None:
     """In the order of their numbers, of which no two are the same."""
     folder = ROOT / "tests" / "tutorial"
@@ -273,11 +293,6 @@ def test_documents_name_no_machine() -> None:
 # -- generated tables ----------------------------------------------------------------------------
 
 
-def first_line(doc: str | None) -> str:
-    """The first paragraph of a docstring, on one line, safe inside a table."""
-    return " ".join((doc or "").split("\n\n")[0].split()).replace("|", "\\|")
-
-
 def states() -> str:
     """The state diagram."""
     arrows: dict[tuple[str, str], list[str]] = {}
@@ -296,7 +311,7 @@ def key_table() -> str:
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
         *inspect.getmembers(plan_keys, inspect.isfunction),
-        *inspect.getmembers(bu_keys, inspect.isfunction),
+        *inspect.getmembers(bus_keys, inspect.isfunction),
         *inspect.getmembers(memory_keys, inspect.isfunction),
         *inspect.getmembers(verdict_keys, inspect.isfunction),
         *inspect.getmembers(agent_keys, inspect.isfunction),

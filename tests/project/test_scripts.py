@@ -10,24 +10,26 @@ from pathlib import Path
 
 import pytest
 
+import run
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 PROGRAMS = (
-    *("bench", "calm", "drill", "failover", "generate_sync_client", "measure", "partition"),
-    *("check_install", "compare_rq", "run_chaos", "soak", "stutter", "swarm"),
+    *("bench.py", "check_install.py", "generate_sync_client.py", "measure.py"),
+    *(f"run.py {name}" for name in run.PROGRAMS),
 )
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
     """--help may be the only documentation that a user finds."""
-    if name == "measure":
+    file, *words = name.split()
+    if file == "measure.py":
         pytest.importorskip("grimp")
     output = subprocess.run(
-        [sys.executable, SCRIPTS / f"{name}.py", "--help"],
+        [sys.executable, SCRIPTS / file, *words, "--help"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -43,14 +45,14 @@ def test_a_program_is_on_the_list(name: str) -> None:
     """CONTRIBUTING.md lists every program."""
     listed = (SCRIPTS.parent / "CONTRIBUTING.md").read_text()
 
-    assert f"`scripts/{name}.py`" in listed
+    assert f"`scripts/{name}`" in listed
 
 
 def test_no_program_is_left_out() -> None:
     """A new program is tested here as well."""
-    programs = {path.stem for path in SCRIPTS.glob("*.py")} - {"bench_adapter"}  # not a program
+    programs = {path.name for path in SCRIPTS.glob("[!_]*.py")}
 
-    assert programs == set(PROGRAMS)
+    assert programs == {name.split()[0] for name in PROGRAMS}
 
 
 def test_a_command_is_frozen_now_and_then() -> None:
@@ -61,7 +63,7 @@ def test_a_command_is_frozen_now_and_then() -> None:
     frozen = "print(open('/proc/self/cgroup').read().replace('\\n', ' '), flush=True); input()"
     often = ["--gap", "0.01", "--longest", "300"]
     with subprocess.Popen(
-        [sys.executable, SCRIPTS / "stutter.py", *often, sys.executable, "-c", frozen],
+        [sys.executable, SCRIPTS / "run.py", "stutter", *often, sys.executable, "-c", frozen],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -1,4 +1,4 @@
-"""Calls of the scripts in lua/plan, and their replies."""
+"""Calls of the scripts in lua/plans, and their replies."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class RouteCacheOptions:
     """How many decisions are cached; the least recently used are dropped. 0: none."""
     similarity: float = SIMILARITY
     """How similar a text must be to a cached one, 0 to 1. Above 1 only the same text counts. See
-    `scripts/evaluate_routes.py`."""
+    `scripts/run.py evaluate-routes`."""
     margin: float = 0.15
     """How clear a decision must be to be used for a text with similarity 0.85: the score is so far
     from the threshold, and from the second route. More similar texts need less; see `needed`."""

@@ -1,4 +1,4 @@
-"""Operations on flows, as calls of the scripts in lua/flow."""
+"""Operations on flows, as calls of the scripts in lua/flows."""
 
 from __future__ import annotations
 

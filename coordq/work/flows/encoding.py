@@ -1,4 +1,4 @@
-"""Encodes plans as pages of arguments for the scripts of lua/flow.
+"""Encodes plans as pages of arguments for the scripts of lua/flows.
 
 lua/lib/add_flow_tasks.lua and lua/lib/edge_rules.lua describe the format.
 """

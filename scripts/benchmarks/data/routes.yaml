@@ -1,4 +1,4 @@
-# The routes of labelled.yaml alone, for: scripts/evaluate_routes.py heldout.yaml --routes routes.yaml
+# The routes of labelled.yaml alone, for: scripts/run.py evaluate-routes heldout.yaml --routes routes.yaml
 
 embedder: semantic
 routes:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import coordq
-from benchmarks.split_network import SplitNetwork, enter
+from chaos.drills.split_network import SplitNetwork, enter
 from tests.waiting import wait_until
 from tests.work.worker.process_tree import ProcessTree
 from tests.work.worker.worker_process import AGENT, started

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import split_network
 from benchmarks.coordination import gossip
+from chaos.drills import split_network
 from coordq import Client
 from tests.coordination.gossip.conftest import ANY_PORT, NewMember, healths, wait_for_event
 from tests.fixtures.commands import Shell

@@ -31,7 +31,7 @@ class Embedder(Protocol):
     """Shown in decisions and reports."""
     threshold: float
     """The default similarity, -1 to 1, that a route needs. It depends on the embedder: 0.3 is high
-    for one and low for another. See `scripts/evaluate_routes.py`."""
+    for one and low for another. See `scripts/run.py evaluate-routes`."""
 
     def embed(self, texts: Sequence[str], /) -> Any:
         """A vector for each text: a numpy array, or anything that can be converted to one."""

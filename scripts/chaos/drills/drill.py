@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Kill workers under load, and print how soon their tasks were ready again, and what was lost.
 
 Three drills run on a private Redis, with a worker's defaults unless --lease is given: a child is
@@ -178,7 +177,3 @@ def main() -> int:
         verdict = "ok" if passed else "FAILED"
         print(f"{number + 1}. {drill.__doc__} lease {lease_s:g} s: {result}: {verdict}")
     return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

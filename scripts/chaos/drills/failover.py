@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure how soon a fleet recovers from a death: of its leader, of a machine, of a Redis.
 
   leader    three supervisors; the leader is killed: until another one leads with a new epoch
@@ -247,7 +246,3 @@ def main(argv: Sequence[str] | None = None) -> int:
         rows += figures(DRILLS[name](options.rounds, options.seed))
     print(as_goal_table(facts, rows))
     return 1 if any(row.meets_goal is False for row in rows) else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Run a command, such as ./scripts/test, on a machine that freezes now and then.
 
 About every --gap seconds all processes of the command, or one of them, are frozen for at most
@@ -14,7 +13,6 @@ import os
 import random
 import signal
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
@@ -150,7 +148,3 @@ def main() -> int:
         stutter(process, all_processes, single, times)
     code = process.returncode
     return code if code >= 0 else 128 - code  # as shells report signals
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure what the heartbeats of a large fleet cost Redis, and what its supervisor costs.
 
 One process simulates --workers workers, each with a connection of its own. Each claims --tasks
@@ -20,7 +19,6 @@ import asyncio
 import json
 import math
 import random
-import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -332,7 +330,3 @@ def main() -> int:
     for event in results["reported"][:20]:
         print(f"  {event.at} {event.kind} {event.subject}: {event.detail}")
     return 1 if any(row.meets_goal is False for row in rows) else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

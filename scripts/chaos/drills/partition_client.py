@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import coordq
-from benchmarks import partition_verdict
+from chaos.drills import partition_verdict
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError

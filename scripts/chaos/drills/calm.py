@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Check that a fleet works in peace on a machine that is far too busy.
 
 --workers workers with two children each run tasks that compute, two supervisors watch them, and
@@ -159,7 +158,3 @@ def main() -> int:
     for event in reader.reported[:50]:
         print(f"  {event.at} {event.kind} {event.subject}: {event.detail}")
     return 1 if any(row.meets_goal is False for row in rows) else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -8,7 +8,7 @@ from typing import Any
 from benchmarks.coordination.etcd_cluster import find_etcd
 from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.sentinel import ServerPlacement
-from benchmarks.split_network import SplitNetwork
+from chaos.drills.split_network import SplitNetwork
 
 Places = dict[int, ServerPlacement]
 """By port. The network is private, so all ports are free."""

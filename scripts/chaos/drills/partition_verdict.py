@@ -37,7 +37,7 @@ agent = Agent("partition")
 def write(name: str, **fields: Any) -> None:
     """Adds a line to a journal in the folder that the environment names."""
     folder = settings.get(FOLDER)
-    assert folder is not None, "partition.py sets the folder"
+    assert folder is not None, "the drill sets the folder"
     line = json.dumps({"ms": clock.now_ms(), **fields}) + "\n"
     file = os.open(Path(folder) / f"{name}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measure how many labelled texts a semantic router routes correctly, and suggest thresholds.
 
-LABELLED is a file with texts and their expected routes: see benchmarks/routes/labelled_texts.py.
+LABELLED is a file with texts and their expected routes: see labelled_texts.py.
 The routes are those of --routes, or else those in LABELLED. The first suggestion is for the
 router's threshold, the second for the similarity at which its cache reuses a decision.
 """
@@ -9,7 +8,6 @@ router's threshold, the second for the similarity at which its cache reuses a de
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -82,7 +80,3 @@ def describe(result: Calibration, what: str) -> str:
         f"{result.threshold:.4f}; {result.wrong} of {result.taken:,} matching {what} are wrong "
         f"(at most {result.false_rate_at_most:.1%} with 95 % confidence)"
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

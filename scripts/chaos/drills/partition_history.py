@@ -13,10 +13,10 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks import partition_verdict
-from benchmarks.coordination.partition_client import SETTINGS
-from benchmarks.partition_verdict import PartitionTimes
 from chaos.checks.linearizability import TimedCall, find_violation
+from chaos.drills import partition_verdict
+from chaos.drills.partition_client import SETTINGS
+from chaos.drills.partition_verdict import PartitionTimes
 from coordq.work.tasks.events.model import Event
 
 PHASES: Final = ("whole", "split", "healed")

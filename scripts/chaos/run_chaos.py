@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Break a fleet on purpose while it works, and check from its records that nothing was lost.
 
 Starts a Redis of its own, workers, supervisors and producers, injects faults, and compares what the
@@ -84,7 +83,3 @@ def main(words: Sequence[str] | None = None) -> int:
         return INTERRUPTED
     print(json.dumps(report.to_json(), indent=2) if as_json else "\n".join(report.lines()))
     return 1 if report.violations else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Run one RQ application on `rq worker`, `rq worker-pool` and `coordq worker --rq`; print a table.
 
 It shows jobs a second, the time from enqueue to result, and what `kill -9` of workers does. All
@@ -209,7 +208,3 @@ def main() -> int:
     ]
     print(f"\nmissed: {'; '.join(missed)}" if missed else "\nall goals were met")
     return int(bool(missed))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -52,7 +52,7 @@ def enter(argv: list[str]) -> int | None:
     if why := missing():
         print(f"skipped: {why}", file=sys.stderr)
         return SKIPPED
-    again = [sys.executable, *argv, _INSIDE]
+    again = [sys.executable, *sys.orig_argv[1:], _INSIDE]
     command = [*_unshare(), *_SHELL, f'{_PRIVATE} && exec "$@"', "sh", *again]
     process = subprocess.Popen(command, env=settings.environment())
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Cut a fleet in two, watch both sides, reconnect them, and check coordq's guarantees.
 
 There are two network namespaces with a link between them. Side A has the primary Redis, one of
@@ -43,14 +42,13 @@ from shutil import copytree
 from typing import TypeVar
 
 import coordq
-from benchmarks import partition_verdict
-from benchmarks.coordination import partition_client, partition_history
 from benchmarks.coordination.etcd_cluster import find_etcd
-from benchmarks.coordination.partition_history import Observation, PartitionHistory
-from benchmarks.coordination.partition_voters import start_voters
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.sentinel import BenchmarkSentinelSetup, SentinelNode, ServerPlacement
-from benchmarks.split_network import SKIPPED, SplitNetwork, enter
+from chaos.drills import partition_client, partition_history, partition_verdict
+from chaos.drills.partition_history import Observation, PartitionHistory
+from chaos.drills.partition_voters import start_voters
+from chaos.drills.split_network import SKIPPED, SplitNetwork, enter
 from coordq.base import clock
 from coordq.coordination.gossip.keyring import new_key
 from coordq.errors import CoordqError
@@ -486,7 +484,3 @@ def main() -> int:
     except TimeoutError as error:
         print(f"     NOT  {error}; --logs FOLDER keeps the logs")
         return 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,0 +1,127 @@
+# The documentation site. ./scripts/docs writes its pages to build/docs, and builds it with Zensical.
+site_name: coordq
+site_description: A task queue for Python on Redis or Valkey
+docs_dir: build/docs
+site_dir: build/site
+
+# Nothing is loaded from another host: no fonts, and no Mermaid, so diagrams are shown as text.
+theme:
+  font: false
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.prune
+    - navigation.tabs
+
+markdown_extensions:
+  - def_list
+  - tables
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_section_style: list
+            filters: ["!^_", "^__init__$"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            separate_signature: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - index.md
+  - Start:
+      - start/tutorial.md
+      - start/from-rq.md
+      - start/rq-worker.md
+      - start/from-celery.md
+      - examples/README.md
+  - Guides:
+      - guides/tasks.md
+      - guides/flows.md
+      - guides/testing.md
+      - guides/ready-made-agents.md
+  - Agents:
+      - agents/messages.md
+      - agents/fleet.md
+      - agents/topologies.md
+      - agents/routing.md
+      - agents/circuit-breakers.md
+      - agents/plans.md
+      - agents/memory.md
+  - Coordination:
+      - coordination/consensus.md
+      - coordination/consensus-stores.md
+      - coordination/etcd.md
+      - coordination/gossip.md
+      - coordination/verdicts.md
+  - Production:
+      - production/redis.md
+      - production/workers.md
+      - production/deploying.md
+      - production/logging.md
+  - Explanation:
+      - explanation/guarantees.md
+      - explanation/figures.md
+  - Reference:
+      - reference/client.md
+      - reference/command-line.md
+      - Python API:
+          - reference/api/client.md
+          - reference/api/limits.md
+          - reference/api/tasks.md
+          - reference/api/queues.md
+          - reference/api/dead_letters.md
+          - reference/api/tenants.md
+          - reference/api/schedules.md
+          - reference/api/flows.md
+          - reference/api/workers.md
+          - reference/api/fleet.md
+          - reference/api/breakers.md
+          - reference/api/agents.md
+          - reference/api/topology.md
+          - reference/api/routing.md
+          - reference/api/bus.md
+          - reference/api/sessions.md
+          - reference/api/consensus.md
+          - reference/api/gossip.md
+          - reference/api/judges.md
+          - reference/api/verdicts.md
+          - reference/api/memory.md
+          - reference/api/plans.md
+          - reference/api/agent.md
+          - reference/api/context.md
+          - reference/api/handlers.md
+          - reference/api/flow.md
+          - reference/api/task-values.md
+          - reference/api/fleet-values.md
+          - reference/api/plan-values.md
+          - reference/api/coordination-values.md
+          - reference/api/errors.md
+          - reference/api/testing.md
+      - Commands:
+          - reference/commands/enqueue.md
+          - reference/commands/task.md
+          - reference/commands/fleet.md
+          - reference/commands/plan.md
+          - reference/commands/dev.md
+  - Internals:
+      - internals/decisions.md
+      - internals/shards.md
+      - internals/verdict-protocol.md
+      - internals/chaos.md
+      - source/lua/README.md
+      - source/CONTRIBUTING.md
+      - source/CHANGELOG.md

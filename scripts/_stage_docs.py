@@ -1,0 +1,182 @@
+"""Writes the pages of the documentation site to build/docs; `scripts/docs` runs it.
+
+It copies docs/, and adds the references of the API and of the commands. A file of the checkout
+that a page links to gets a page below source/, so the same link works in the site and in a
+checkout.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import click
+
+import coordq
+from coordq.base import features
+from coordq.interfaces.cli.global_options import OPTIONS
+from coordq.interfaces.cli.root import SECTIONS, cli
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+DOCS: Final = ROOT / "docs"
+STAGE: Final = ROOT / "build" / "docs"
+LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
+LANGUAGES: Final = {".py": "python", ".lua": "lua", ".yaml": "yaml"}
+
+NAME_PAGES: Final = {
+    "client": ("Client", ("coordq.connection", "coordq._sync.client")),
+    "agent": ("Agent", ("coordq.work.handlers.agent",)),
+    "context": ("Context", ("coordq.work.handlers.context",)),
+    "handlers": ("Handlers", ("coordq.work.handlers", "coordq.work.tasks.control_exceptions")),
+    "flow": ("Flows and steps", ("coordq.work.flows",)),
+    "task-values": ("Values of tasks", ("coordq.work", "coordq.base")),
+    "fleet-values": ("Values of messages and agents", ("coordq.fleet",)),
+    "plan-values": ("Values of plans", ("coordq.coordination.plans",)),
+    "coordination-values": ("Values of coordination", ("coordq.coordination",)),
+}
+"""The title of each page, and its modules. A public name is on the first page that fits."""
+
+
+# -- pages that are written by hand --------------------------------------------------------------
+
+
+def page_of(file: Path) -> Path:
+    """Where the page for a file of the checkout is, relative to the site."""
+    page = (
+        file.relative_to(DOCS) if file.is_relative_to(DOCS) else "source" / file.relative_to(ROOT)
+    )
+    return page if page.suffix == ".md" else page.with_name(f"{page.name}.md")
+
+
+def written_pages() -> dict[Path, str]:
+    """The pages in docs/, and a page for each file that can be reached from them."""
+    pages: dict[Path, str] = {}
+    ahead = sorted(DOCS.rglob("*.md"))
+
+    def relink(source: Path, link: str) -> str:
+        target = (source.parent / link).resolve()
+        ahead.append(target / "README.md" if target.is_dir() else target)
+        return os.path.relpath(page_of(ahead[-1]), page_of(source).parent)
+
+    while ahead:
+        file = ahead.pop()
+        if page_of(file) in pages:
+            continue
+        text = file.read_text()
+        if file.suffix == ".md":
+            text = LINK.sub(lambda link: relink(file, link[0]), text)  # noqa: B023 - used at once
+        else:
+            head = f"---\nsearch:\n  exclude: true\n---\n# `{file.relative_to(ROOT)}`"
+            text = f"{head}\n\n````{LANGUAGES.get(file.suffix, 'text')}\n{text}````\n"
+        pages[page_of(file)] = text
+    return pages
+
+
+# -- the API -------------------------------------------------------------------------------------
+
+
+def api_pages() -> dict[str, str]:
+    """Pages that mkdocstrings fills from docstrings. Async classes differ only by `await`."""
+    pages = {name: f"# {title}\n" for name, (title, _) in NAME_PAGES.items()}
+    for name, module in sorted(coordq._MODULE_OF.items()):  # noqa: SLF001 - the public names
+        if not name.startswith("Async") and module != "coordq.errors":
+            page = next(one for one, (_, parts) in NAME_PAGES.items() if module.startswith(parts))
+            pages[page] += f"\n::: coordq.{name}\n"
+    for name, path in features.CLIENT_ATTRIBUTES.items():
+        api = features.load_api(path)
+        pages[name] = (
+            f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
+            f"::: {api.__module__}.{api.__name__}\n    options:\n      show_root_heading: false\n"
+        )
+    pages["errors"] = (
+        "# Errors\n\n::: coordq.errors\n    options:\n      inherited_members: false\n"
+    )
+    pages["testing"] = "# Testing\n\n::: coordq.testing\n"
+    return pages
+
+
+# -- the commands --------------------------------------------------------------------------------
+
+
+def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, click.Command]]:
+    """Every command, as it is typed."""
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None, name
+        path = f"{words} {name}"
+        if not isinstance(command, click.Group):
+            yield path, command
+            continue
+        if command.invoke_without_command:
+            yield path, command
+        yield from commands(command, path)
+
+
+def first_line(doc: str | None) -> str:
+    """The first paragraph of a docstring, on one line, safe inside a table."""
+    return " ".join((doc or "").split("\n\n")[0].split()).replace("|", "\\|")
+
+
+def escaped(text: str) -> str:
+    """Plain text, in which Markdown finds no links, tags or emphasis outside of backticks."""
+    special = re.compile(r"(`[^`]*`)|[\[\]<*]")
+    return special.sub(lambda found: found[1] or f"&#{ord(found[0])};", text)
+
+
+def paragraphs(text: str | None) -> Iterator[str]:
+    """The paragraphs of a help text. Those that click does not wrap are examples."""
+    for paragraph in inspect.cleandoc(text or "").split("\n\n"):
+        if paragraph.lstrip().startswith("\b"):
+            lines = paragraph.lstrip().removeprefix("\b").strip("\n")
+            yield f"```text\n{lines}\n```"
+        elif paragraph:
+            yield escaped(" ".join(paragraph.split()))
+
+
+def command_section(path: str, command: click.Command) -> str:
+    """What `--help` says about a command, without the options that all commands have."""
+    context = click.Context(command, info_name=path)
+    usage = " ".join([path, *command.collect_usage_pieces(context)])
+    records = (one.get_help_record(context) for one in command.params if one not in OPTIONS)
+    options = [f"`{names}`\n:   {escaped(text)}" for names, text in filter(None, records)]
+    parts = [f"## {path}", f"```text\n{usage}\n```", *paragraphs(command.help), *options]
+    return "\n\n".join([*parts, *paragraphs(command.epilog)])
+
+
+def command_pages() -> dict[str, str]:
+    """A page for each section of `coordq --help`, named after the first command in it."""
+    shared = "All commands also take the [global options](../command-line.md#usage)."
+    every = list(commands(cli))
+    pages = {}
+    for title, names in SECTIONS.items():
+        sections = [command_section(path, one) for path, one in every if path.split()[1] in names]
+        pages[next(iter(names))] = "\n\n".join([f"# {title}", shared, *sections]) + "\n"
+    return pages
+
+
+def all_pages() -> dict[Path, str]:
+    """The text of every page of the site."""
+    generated = {"api": api_pages(), "commands": command_pages()}
+    return written_pages() | {
+        Path("reference", folder, f"{name}.md"): text
+        for folder, pages in generated.items()
+        for name, text in pages.items()
+    }
+
+
+def main() -> None:
+    """Replaces what an earlier run wrote."""
+    shutil.rmtree(STAGE, ignore_errors=True)
+    for page, text in all_pages().items():
+        (STAGE / page).parent.mkdir(parents=True, exist_ok=True)
+        (STAGE / page).write_text(text)
+
+
+if __name__ == "__main__":
+    main()

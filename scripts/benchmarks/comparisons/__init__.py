@@ -1,0 +1,1 @@
+"""Benchmarks that compare coordq with other task queues."""

@@ -1,0 +1,36 @@
+#!/usr/bin/env python3
+"""Runs one of the programs in scripts/chaos and scripts/benchmarks: scripts/run.py soak --help."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from importlib import import_module
+from typing import Final
+
+PROGRAMS: Final = {
+    "chaos": "chaos.run_chaos",
+    "soak": "chaos.soak",
+    "stutter": "chaos.stutter",
+    "calm": "chaos.drills.calm",
+    "drill": "chaos.drills.drill",
+    "failover": "chaos.drills.failover",
+    "partition": "chaos.drills.partition",
+    "swarm": "benchmarks.swarm",
+    "compare-rq": "benchmarks.comparisons.compare_rq",
+    "evaluate-routes": "benchmarks.routes.evaluate_routes",
+}
+
+
+def main() -> int:
+    """Passes the arguments after the program's name on to it, and returns its exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", choices=PROGRAMS, help="each explains its options with --help")
+    name = parser.parse_args(sys.argv[1:2]).program
+    sys.argv[:2] = [f"{sys.argv[0]} {name}"]
+    exit_code: int = import_module(PROGRAMS[name]).main()
+    return exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())
