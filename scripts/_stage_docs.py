@@ -88,10 +88,11 @@ def api_pages() -> dict[str, str]:
             page = next(one for one, (_, parts) in NAME_PAGES.items() if module.startswith(parts))
             pages[page] += f"\n::: coordq.{name}\n"
     for name, path in features.CLIENT_ATTRIBUTES.items():
-        api = features.load_api(path)
+        package, _, rest = path.rpartition(".")
+        twin = f"{package}._sync.{rest.replace(':Async', '.')}"
         pages[name] = (
             f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
-            f"::: {api.__module__}.{api.__name__}\n    options:\n      show_root_heading: false\n"
+            f"::: {twin}\n    options:\n      show_root_heading: false\n"
         )
     pages["errors"] = (
         "# Errors\n\n::: coordq.errors\n    options:\n      inherited_members: false\n"
