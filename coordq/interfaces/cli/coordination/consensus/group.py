@@ -7,8 +7,8 @@ from typing import Final
 from coordq.interfaces.cli.click_base import CommandSpec, LazyGroup, Sections
 from coordq.interfaces.cli.consensus_option import consensus_option
 
-_MEMBERS: Final = "coordination.consensus_members"
-_DATA: Final = "coordination.consensus_data"
+_MEMBERS: Final = "coordination.consensus.members"
+_DATA: Final = "coordination.consensus.data"
 SECTIONS: Final[Sections] = {
     "The store and its voters": {
         "dev": CommandSpec(
