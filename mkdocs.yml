@@ -29,8 +29,9 @@ plugins:
           paths: [.]
           options:
             docstring_section_style: list
-            filters: ["!^_", "^__init__$"]
+            filters: ["!^_", "^__init__$", "!^for_client$"]
             inherited_members: true
+            line_length: 100
             members_order: source
             merge_init_into_class: true
             show_bases: false

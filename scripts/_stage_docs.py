@@ -27,6 +27,7 @@ DOCS: Final = ROOT / "docs"
 STAGE: Final = ROOT / "build" / "docs"
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 LANGUAGES: Final = {".py": "python", ".lua": "lua", ".yaml": "yaml"}
+NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
 
 NAME_PAGES: Final = {
     "client": ("Client", ("coordq.connection", "coordq._sync.client")),
@@ -92,12 +93,10 @@ def api_pages() -> dict[str, str]:
         twin = f"{package}._sync.{rest.replace(':Async', '.')}"
         pages[name] = (
             f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
-            f"::: {twin}\n    options:\n      show_root_heading: false\n"
+            f"::: {twin}\n{NO_HEADING}"
         )
-    pages["errors"] = (
-        "# Errors\n\n::: coordq.errors\n    options:\n      inherited_members: false\n"
-    )
-    pages["testing"] = "# Testing\n\n::: coordq.testing\n"
+    pages["errors"] = f"# Errors\n\n::: coordq.errors\n{NO_HEADING}"
+    pages["testing"] = f"# Testing\n\n::: coordq.testing\n{NO_HEADING}"
     return pages
 
 
@@ -144,7 +143,8 @@ def command_section(path: str, command: click.Command) -> str:
     """What `--help` says about a command, without the options that all commands have."""
     context = click.Context(command, info_name=path)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
-    records = (one.get_help_record(context) for one in command.params if one not in OPTIONS)
+    own = [one for one in command.params if isinstance(one, click.Option) and one not in OPTIONS]
+    records = (one.get_help_record(context) for one in own)
     options = [f"`{names}`\n:   {escaped(text)}" for names, text in filter(None, records)]
     parts = [f"## {path}", f"```text\n{usage}\n```", *paragraphs(command.help), *options]
     return "\n\n".join([*parts, *paragraphs(command.epilog)])
