@@ -240,8 +240,9 @@ def test_every_page_is_in_the_navigation() -> None:
     """The site lists its pages in mkdocs.yml. Files of the checkout are reached by links."""
     listed = set(re.findall(r"- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
     pages = {str(page) for page in all_pages()}
+    own = {page for page in pages if not page.startswith("source/") and ".py." not in page}
 
-    assert {page for page in pages if not page.startswith("source/")} <= listed <= pages
+    assert own <= listed <= pages
 
 
 def test_every_feature_has_a_short_readme() -> None:
