@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.work_history.event_rules import MemoryRule as MemoryRule
     from coordq.coordination.plans._sync.plan import Plan as Plan
     from coordq.coordination.plans.calls import PlanInfo as PlanInfo
-    from coordq.coordination.plans.model import PlanChange as PlanChange
+    from coordq.coordination.plans.crdt.item_state import PlanChange as PlanChange
     from coordq.coordination.plans.model import PlanConflict as PlanConflict
     from coordq.coordination.plans.model import PlanItem as PlanItem
     from coordq.coordination.plans.plan import AsyncPlan as AsyncPlan
@@ -146,7 +146,7 @@ _MODULE_OF = {
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.tasks.options",
     "Plan": "coordq.coordination.plans._sync.plan",
-    "PlanChange": "coordq.coordination.plans.model",
+    "PlanChange": "coordq.coordination.plans.crdt.item_state",
     "PlanConflict": "coordq.coordination.plans.model",
     "PlanInfo": "coordq.coordination.plans.calls",
     "PlanItem": "coordq.coordination.plans.model",

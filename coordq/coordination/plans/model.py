@@ -247,27 +247,6 @@ def _read_writes(
 
 
 @dataclass(frozen=True, slots=True)
-class PlanChange(JSONFields):
-    """One field that one edit has changed."""
-
-    item: str
-    """The id of an item; for a shared value its kind and name, such as `map/settings`."""
-    field: str
-    """Such as `status`, `labels`, `counters.minutes`, `fields.url`; `exists` for add and remove."""
-    action: str
-    """`set` or `unset`; `add` or `discard` for a label; `increment`; `splice` for text; `conflict`
-    for a write that was not repeated after a trim."""
-    value: Any
-    """The new value, the label, the amount, or a list of `[start, deleted, inserted]`."""
-    by: str
-    at_ms: int
-    """Milliseconds since 1970 by the writer's clock. It never decides which write is kept."""
-    edit: str
-    """The id of the edit: `writer#number`, an entry of the plan's vector clock. Like `by`, it is
-    empty if a trim has dropped the edit before this replica saw it."""
-
-
-@dataclass(frozen=True, slots=True)
 class PlanConflict(JSONFields):
     """Something that a merge could not settle without a loss, or that somebody should look at."""
 

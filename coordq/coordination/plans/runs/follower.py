@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from coordq.base.untrusted_data import log_unreadable
+from coordq.coordination.plans.crdt.item_state import PlanChange
 from coordq.coordination.plans.crdt.replica import Replica
-from coordq.coordination.plans.model import PlanChange
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
 from coordq.engine.call import chunks
