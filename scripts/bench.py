@@ -24,12 +24,14 @@ def main() -> int:
     names = ",".join(STEPS)
     parser.add_argument("--only", default="", help=f"some of {names}; all but {', '.join(LONG)}")
     parser.add_argument("--out", type=Path, help="write the single figures there, as JSON")
+    against_help = "for startup: the Python of another checkout, to measure both in turn"
+    parser.add_argument("--against", metavar="PYTHON", help=against_help)
     options = parser.parse_args()
     only = [name for name in (*options.names, *options.only.split(",")) if name]
     if unknown := [name for name in only if name not in STEPS]:
         parser.error(f"there is no benchmark {unknown[0]!r}; there are: {', '.join(STEPS)}")
     reps = options.reps or (1 if only and set(only) <= set(ONCE) else 5)
-    return 0 if run(only, reps=reps, out=options.out) else 1
+    return 0 if run(only, reps=reps, out=options.out, against=options.against) else 1
 
 
 if __name__ == "__main__":

@@ -159,6 +159,12 @@ def is_present(path: str) -> bool:
     return folder not in _OPTIONAL_FOLDERS or find_spec(folder) is not None
 
 
+def is_installed(name: str) -> bool:
+    """Whether the code of a feature exists."""
+    feature = FEATURES[name]
+    return all(map(is_present, (*feature.client.values(), *feature.parts.values())))
+
+
 def load(path: str) -> Any:
     """Imports the object that is named as "module:attribute"."""
     module, _, attribute = path.partition(":")

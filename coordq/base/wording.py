@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -41,6 +40,8 @@ def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str |
 
     cutoff: how alike they must be, from 0 to 1.
     """
+    import difflib  # only errors need it
+
     found = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
     return found[0] if found else None
 

@@ -58,6 +58,11 @@ def routes(root: str) -> str:
     return f"{root}routes"
 
 
+def schedules(root: str) -> str:
+    """Names of all schedules: ZSET, see lua/schedules/set.lua."""
+    return f"{root}schedules"
+
+
 def due(root: str) -> str:
     """What is due when, such as delayed tasks and timeouts: ZSET, see lua/lib/promote.lua."""
     return f"{root}due"

@@ -20,6 +20,7 @@ from benchmarks import (
     routing,
     scaling,
     sessions,
+    startup,
     tasks,
     time_to_agent,
 )
@@ -44,7 +45,7 @@ STEPS: dict[str, Step] = {
     "latency": tasks.round_trip,
     "idle": tasks.idle,
     "supervisor": tasks.idle_supervisor,
-    "startup": lambda _: tasks.start_up(),
+    "startup": startup.startup,
     "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
     "gossip": lambda _: gossip.convergence(),
@@ -101,15 +102,21 @@ LONG = (
 USUAL = tuple(name for name in STEPS if name not in LONG)
 
 
-def run(only: Sequence[str] = (), *, reps: int = 5, out: Path | None = None) -> bool:
-    """Measures, prints the table, perhaps writes JSON; returns whether every goal was met."""
+def run(
+    only: Sequence[str] = (), *, reps: int = 5, out: Path | None = None, against: str | None = None
+) -> bool:
+    """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
+
+    against: the Python of another checkout, with which `startup` compares this one.
+    """
+    steps = STEPS | {"startup": lambda server: startup.startup(server, against)}
     runs: dict[str, list[float]] = {}
     with BenchmarkServer() as server:
         facts = report.describe_conditions(server.version, reps)
         for turn in range(reps):
             for name in only or USUAL:
                 print(f"{turn + 1}/{reps} {name} ...", file=sys.stderr, flush=True)
-                for figure, value in STEPS[name](server).items():
+                for figure, value in steps[name](server).items():
                     runs.setdefault(figure, []).append(value)
     print(report.as_table(facts, runs))
     if out is not None:

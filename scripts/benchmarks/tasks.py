@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import time
 from statistics import quantiles
 from typing import NamedTuple
@@ -196,19 +194,4 @@ def idle_supervisor(server: BenchmarkServer) -> Figures:
         "idle leader, % of a core": leading_cpu,
         "waiting supervisor, Redis commands /s": both - leading,
         "waiting supervisor, % of a core": waiting_cpu,
-    }
-
-
-def start_up() -> Figures:
-    """Measures what a user waits for in a shell."""
-
-    def spent(*command: str) -> float:
-        start = clock.monotonic()
-        subprocess.run([sys.executable, *command], check=True, stdout=subprocess.DEVNULL)
-        return (clock.monotonic() - start) * 1000
-
-    bare = min(spent("-c", "pass") for _ in range(3))
-    return {
-        "import coordq, ms": spent("-c", "import coordq") - bare,
-        "coordq --help, ms": spent("-m", "coordq", "--help"),
     }

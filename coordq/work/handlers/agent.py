@@ -16,7 +16,7 @@ import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import FrameType
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordq.base.names import check_name
 from coordq.errors import InvalidInput
@@ -28,9 +28,11 @@ from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration, declare
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.options import DEFAULTS
+
+if TYPE_CHECKING:
+    from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -211,6 +213,8 @@ class Agent:
 
     def _add_task(self, task: TaskFunction[Any, Any], schedule: object) -> TaskFunction[Any, Any]:
         if schedule is not None:
+            from coordq.work.schedules.declared import declare
+
             self.schedules |= self._check_options(task.name, lambda: declare(task, schedule))
         self.handlers[task.name] = task.handler
         return task

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from pydantic import BaseModel
 from pydantic_core import to_json
 
 from coordq.base.ids import shard_of
@@ -89,7 +89,8 @@ def spawn_digest(task: Any, args: Mapping[str, Any] | None) -> str:
 
 def _canonical(value: Any) -> bytes:
     """Like JSON, with keys and the members of sets in sorted order."""
-    if isinstance(value, BaseModel):
+    pydantic = sys.modules.get("pydantic")  # without it there are no models
+    if pydantic is not None and isinstance(value, pydantic.BaseModel):
         value = dict(iter(value))
     elif dataclasses.is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}

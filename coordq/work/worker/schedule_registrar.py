@@ -2,6 +2,7 @@
 
 It replaces and deletes schedules only when the worker has loaded other declarations: at its start,
 and after a reload. So an old worker that replaces a child during a deploy does not undo the deploy.
+The code of schedules is imported only if there are any, in the worker or in Redis.
 """
 
 from __future__ import annotations
@@ -13,15 +14,17 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base import features
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, CoordqError, InvalidInput, suppress_errors
 from coordq.work.process.redis_outages import RefusalBackoff, last_call
-from coordq.work.schedules import operations
-from coordq.work.schedules.model import read_schedule
 
 CHECK_S: Final = 2.0
 """How often it checks whether the worker has rejoined the fleet. A supervisor that starts together
 with the worker has this time before it is reported as missing."""
+
+Declarations = tuple[dict[str, str], dict[str, list[str]]]
+"""The texts of schedules by name, and the task names by agent."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -32,8 +35,7 @@ class ScheduleRegistrar:
     def __init__(self, engine: AsyncEngine, *, incarnation: Callable[[], int]) -> None:
         self._engine = engine
         self._incarnation = incarnation
-        self._loaded: tuple[dict[str, str], dict[str, list[str]]] = ({}, {})
-        """The texts of schedules by name, and the task names by agent."""
+        self._loaded: Declarations = ({}, {})
         self._stored = self._loaded
         self._stored_incarnation = 0
         self._leader_checked = False
@@ -62,17 +64,31 @@ class ScheduleRegistrar:
     async def store(self) -> None:
         """Stores what has changed. Raises the errors of the engine."""
         loaded, incarnation = self._loaded, self._incarnation()
+        if loaded[0] or (loaded != self._stored and await self._any_in_redis()):
+            await self._store(loaded, incarnation)
+        self._stored, self._stored_incarnation = loaded, incarnation
+
+    async def _any_in_redis(self) -> bool:
+        engine = self._engine
+        for shard in range(engine.shards):
+            key = keys.schedules(keys.root(engine.namespace, shard))
+            if await engine.execute(shard, "EXISTS", key):
+                return True
+        return False
+
+    async def _store(self, loaded: Declarations, incarnation: int) -> None:
+        from coordq.work.schedules.operations import NO_SUPERVISOR
+
         declared, tasks = loaded
         if loaded != self._stored:
             await self._add(declared, may_replace=True)
             await self._delete_undeclared(declared, tasks)
         elif incarnation != self._stored_incarnation:  # Redis may have lost its data
             await self._add(declared, may_replace=False)
-        elif declared and not self._leader_checked:
+        elif not self._leader_checked:
             if not await features.load_part("has_scheduler")(self._engine):
-                _log.warning("%s", operations.NO_SUPERVISOR)
+                _log.warning("%s", NO_SUPERVISOR)
             self._leader_checked = True
-        self._stored, self._stored_incarnation = loaded, incarnation
 
     async def flush(self) -> None:
         """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
@@ -80,6 +96,9 @@ class ScheduleRegistrar:
             await last_call(self.store(), "the schedules could not be stored", log=_log)
 
     async def _add(self, declared: dict[str, str], *, may_replace: bool) -> None:
+        from coordq.work.schedules import operations
+        from coordq.work.schedules.model import read_schedule
+
         for name, text in declared.items():
             try:
                 schedule = read_schedule(name, text.encode())
@@ -96,6 +115,8 @@ class ScheduleRegistrar:
     async def _delete_undeclared(
         self, declared: dict[str, str], tasks: dict[str, list[str]]
     ) -> None:
+        from coordq.work.schedules import operations
+
         for view in await operations.list_schedules(self._engine):
             name, agent, task = view.name, view.schedule.declared_by, view.schedule.task
             if name in declared or agent not in tasks:

@@ -18,7 +18,7 @@ from rich.live import Live
 from rich.text import Text
 
 from coordq.base.clock import monotonic
-from coordq.integrations.rq.views._sync.listing import add_backlog, name_jobs
+from coordq.interfaces.cli.rq.jobs import name_jobs, stats_with_jobs
 from coordq.interfaces.cli.views.console import EscapingConsole, styled
 from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.cli.views.table import on_terminal, print_table, table
@@ -56,13 +56,12 @@ class TerminalDashboard:
 
     def draw(self, *, title: str = "") -> RenderableType:
         """The view as it is now."""
-        engine = self._client.engine
-        stats = add_backlog(engine, self._client.stats())
+        stats = stats_with_jobs(self._client)
         fleet = self._client.fleet.status()
         dead = (
             self._client.dead_letters.list(limit=DEAD_LETTERS_SHOWN) if stats.dead_letters else []
         )
-        dead = name_jobs(engine, dead) if engine.address.kind != "cluster" else dead
+        dead = name_jobs(self._client, dead)
         self._measure(stats)
         parts: list[RenderableType] = [
             styled(title or f"coordq {self._client.namespace}", style="bold"),

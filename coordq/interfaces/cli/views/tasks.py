@@ -66,10 +66,10 @@ def task_rows(tasks: Iterable[Task]) -> list[Row]:
 
 def _task_note(task: Task) -> str:
     """The note of a task; for one of RQ's jobs, after its description."""
-    from coordq.integrations.rq.model import job_id_of
+    from coordq.interfaces.cli.rq.jobs import is_job
 
     text = note(task.error, None if task.state.ended else task.worker)
-    if not job_id_of(task):
+    if not is_job(task):
         return text
     return one_line(f"{(task.args or {}).get('description', '')} {text}")
 

@@ -35,10 +35,9 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
         watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
         return
 
-    from coordq.integrations.rq.views._sync.listing import add_backlog
+    from coordq.interfaces.cli.rq.jobs import stats_with_jobs
 
-    engine = cli.client.engine
-    stats = add_backlog(engine, cli.client.stats())
+    stats = stats_with_jobs(cli.client)
     fleet = cli.client.fleet.status()
     if cli.json:
         print_json({**stats.to_json(), "fleet": fleet})

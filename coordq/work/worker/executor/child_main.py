@@ -32,7 +32,6 @@ from coordq.work.process import exit_deadline
 from coordq.work.process.main_process import main_runner
 from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.process.redis_outages import last_call
-from coordq.work.schedules.declared import declared_schedules
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
@@ -122,7 +121,7 @@ class ChildMain:
         self._engine = engine
         blocking_waits.refused_namespace.set(engine.namespace)
         try:
-            self._schedules = declared_schedules(self._agents)
+            self._schedules = _declared_schedules(self._agents)
             await self._set_up(self._engine)
         except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
             self._parent.send({"event": "broken", "message": f"{type(error).__name__}: {error}"})
@@ -451,6 +450,14 @@ class ChildMain:
     def _exit_process(self) -> None:
         """Exit at once: handlers that did not stop would keep the process alive."""
         exit_now(int(self._failed))
+
+
+def _declared_schedules(agents: list[Agent]) -> dict[str, str]:
+    if not any(agent.schedules for agent in agents):
+        return {}
+    from coordq.work.schedules.declared import declared_schedules
+
+    return declared_schedules(agents)
 
 
 def _task_queues(agents: list[Agent]) -> list[str]:

@@ -13,17 +13,14 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property
-from typing import Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
-from coordq.work.flows.calls import add_dependent_task, add_tasks
-from coordq.work.flows.model import Edge, PlannedStep
 from coordq.work.flows.resolve_inputs import resolve_outcomes
-from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
@@ -37,8 +34,11 @@ from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.input_loader import read_records
 
+if TYPE_CHECKING:
+    from coordq.work.flows.model import Edge, PlannedStep
+
 T = TypeVar("T")
-GrownEdge = tuple[str, Edge]
+GrownEdge = tuple[str, "Edge"]
 """(id of the task that waits, what it waits for)."""
 SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
@@ -87,12 +87,16 @@ class ContextBackend:
 
     async def _spawn(self, claim: Any, child: SpawnRequest, task_id: str) -> str:
         if claim.spec.flow and not child.detached:
-            (call,) = add_tasks(claim.spec.flow, [_flow_step(claim, child, task_id)])
+            from coordq.work.worker.executor.flow_calls import add_step
+
+            call = add_step(claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
         options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
         if child.after:
+            from coordq.work.worker.executor.flow_calls import add_waiting_task
+
             delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
             order = self._task_builder.build(name, args, options, near=claim.id)
             if order.template.spec.unique:
@@ -102,7 +106,7 @@ class ContextBackend:
                     option="unique",
                 )
             order = order._replace(id=task_id)
-            call = add_dependent_task(order, _edges(child), delay_ms=delay_ms)
+            call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
@@ -137,6 +141,8 @@ class ContextBackend:
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
     ) -> None:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
+        from coordq.work.flows.calls import add_tasks
+
         try:
             for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
@@ -182,22 +188,6 @@ class ContextBackend:
         self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
-
-
-def _flow_step(claim: Any, child: SpawnRequest, task_id: str) -> PlannedStep:
-    """The task as a step of the claim's flow. Raises the InvalidInput errors."""
-    asked = CheckedTaskBuilder(claim.spec.flow, {}).check(
-        child.key, child.task, child.args, child.options
-    )
-    key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
-    parents = _edges(child)
-    return PlannedStep(
-        task_id, key, asked.template, asked.args, delay_ms=asked.delay_ms, parents=parents
-    )
-
-
-def _edges(child: SpawnRequest) -> tuple[Edge, ...]:
-    return tuple(Edge(one) for one in child.after)
 
 
 def _task_without_flow(child: SpawnRequest) -> tuple[str, Any, dict[str, Any]]:

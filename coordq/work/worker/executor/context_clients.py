@@ -7,7 +7,6 @@ from typing import Any, Final
 
 import coordq
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.sync_engine import Engine
 
 REDIS_TIMEOUT_S: Final = 10.0
 """After so long without Redis a handler gets an error; the worker itself waits for ever."""
@@ -40,6 +39,8 @@ class ContextClients:
 
     def _get_sync(self) -> coordq.Client:
         if self._sync is None:
+            from coordq.engine.sync_engine import Engine
+
             known = self._engine
             engine = Engine(known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
             engine.shards = known.shards

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock
 from coordq.base.content_hash import short_hash
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
-from coordq.work.explain.sentences import can_claim
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.queries import get_task
@@ -115,6 +114,8 @@ class Rerouter:
 
 
 def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
+    from coordq.work.explain.sentences import can_claim
+
     found = (one.info.get("code_version") for one in workers if can_claim(one, task))
     versions = {version for version in found if isinstance(version, str) and version}
     return [one for one in sorted(versions) if one not in tried]

@@ -100,12 +100,14 @@ def find_tasks(
 ) -> list[Task]:
     """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
     from coordq.base.clock import redis_now_ms
-    from coordq.integrations.rq.views._sync.listing import list_with_jobs
+    from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
     from coordq.work.tasks import arguments
 
     engine, most = client.engine, limit if older_than_s is None else READ_MAX
     latest_ms = math.inf if older_than_s is None else redis_now_ms() - older_than_s * 1000
-    if rq_jobs:
+    if rq_jobs and KNOWS_RQ:
+        from coordq.integrations.rq.views._sync.listing import list_with_jobs
+
         wanted = arguments.state(state)
         tasks = list_with_jobs(engine, state=wanted, queue=queue, name=name, limit=most)
     else:
@@ -125,8 +127,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
     ID may also be that of one of RQ's jobs.
     """
-    from coordq.integrations.rq.model import job_id_of
-    from coordq.interfaces.cli.rq.jobs import find_rq_job, show_job
+    from coordq.interfaces.cli.rq.jobs import find_rq_job, is_job, show_job
 
     try:
         with pointing_to_flow(cli.client, task_id, "show"):
@@ -134,7 +135,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     except TaskNotFound as error:
         show_job(cli, find_rq_job(cli.client, task_id, error))
         return
-    reason = cli.client.tasks.why(task_id) if task.state in WAITING or job_id_of(task) else ""
+    reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
     if cli.json:
         print_json(task.to_json() | ({"why": reason} if reason else {}))
         return

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
-import multiprocessing
 import os
 import sys
 import threading
@@ -50,8 +49,9 @@ def exit_now(code: int) -> NoReturn:
     try:
         logging.shutdown()
         flush_output()
-        for process in multiprocessing.active_children():
-            process.kill()
+        if multiprocessing := sys.modules.get("multiprocessing"):
+            for process in multiprocessing.active_children():
+                process.kill()
     finally:
         os._exit(code)
 

@@ -1,0 +1,42 @@
+"""The calls by which a handler adds tasks to its flow, or tasks that wait for others.
+
+A worker imports this module, and with it the code of flows, when a handler first does so.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.engine.call import Call
+from coordq.work.flows.calls import add_dependent_task, add_tasks
+from coordq.work.flows.model import Edge, PlannedStep
+from coordq.work.flows.task_validation import CheckedTaskBuilder
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.tasks.calls.enqueue import TaskRequest
+
+
+def add_step(claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
+    """The call that adds a child to the claim's flow. Raises the InvalidInput errors."""
+    (call,) = add_tasks(claim.spec.flow, [_flow_step(claim, child, task_id)])
+    return call
+
+
+def add_waiting_task(order: TaskRequest, child: SpawnRequest, *, delay_ms: int) -> Call[Any]:
+    """The call that adds a child without a flow, which waits for the tasks in `child.after`."""
+    return add_dependent_task(order, _edges(child), delay_ms=delay_ms)
+
+
+def _flow_step(claim: Any, child: SpawnRequest, task_id: str) -> PlannedStep:
+    """The task as a step of the claim's flow. Raises the InvalidInput errors."""
+    asked = CheckedTaskBuilder(claim.spec.flow, {}).check(
+        child.key, child.task, child.args, child.options
+    )
+    key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
+    parents = _edges(child)
+    return PlannedStep(
+        task_id, key, asked.template, asked.args, delay_ms=asked.delay_ms, parents=parents
+    )
+
+
+def _edges(child: SpawnRequest) -> tuple[Edge, ...]:
+    return tuple(Edge(one) for one in child.after)
