@@ -11,16 +11,22 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Protocol, Self, TypeVar
 
-import redis
-import redis.asyncio as aredis
-
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import closed_connection, fake, replication, schema
+from coordq.engine.async_socket import AsyncSocketConnection, is_plain
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import retry_until_connected_async
-from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
+from coordq.engine.redis_errors import (
+    REPLACED,
+    ConnectionLost,
+    NoScriptError,
+    closed,
+    connection_errors,
+    reply_errors,
+    translate,
+)
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import (
     Endpoint,
@@ -44,11 +50,6 @@ WINDOW = 4
 """How many calls of run_many run at once."""
 CALLS_MAX = 64
 """How many calls may run at once, each on a connection of its own; the others wait."""
-_KINDS: dict[str, type[Any]] = {
-    "tcp": aredis.Connection,
-    "ssl": aredis.SSLConnection,
-    "unix": aredis.UnixDomainSocketConnection,
-}
 
 
 class AsyncServerConnection(Protocol):
@@ -65,16 +66,23 @@ class AsyncServerConnection(Protocol):
 
 
 class AsyncRedisPyConnection:
-    """An AsyncServerConnection over redis-py's connection classes."""
+    """An AsyncServerConnection over redis-py's connections, for TLS and the options of a URL."""
 
     __slots__ = ("_connection", "endpoint")
 
     def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
+        from redis.asyncio import Connection, SSLConnection, UnixDomainSocketConnection
+
+        kinds: dict[str, type[Any]] = {
+            "tcp": Connection,
+            "ssl": SSLConnection,
+            "unix": UnixDomainSocketConnection,
+        }
         self.endpoint = endpoint
         # Timeouts are set here: redis-py's own use asyncio.wait_for, which costs a task for each
         # request, and on Python 3.11 swallows a cancel that comes when the request has just been
         # sent.
-        self._connection = _KINDS[endpoint.kind](**options | {"socket_timeout": None})
+        self._connection = kinds[endpoint.kind](**options | {"socket_timeout": None})
 
     async def open(self) -> AsyncRedisPyConnection:
         """Connect and authenticate."""
@@ -240,20 +248,22 @@ class AsyncEngine:
                 name=self._name,
                 reply_timeout_s=REPLY_TIMEOUT_S,
             )
-        except (redis.RedisError, OSError) as error:
+        except connection_errors() as error:
             raise translate(error, "connect") from error
+        kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
-            return await AsyncRedisPyConnection(endpoint, options).open()
-        except (redis.RedisError, OSError) as error:
+            return await kind(endpoint, options).open()
+        except connection_errors() as error:
             asked = (error, endpoint.kind, endpoint.options)
             reason = await asyncio.to_thread(closed_connection.explain, *asked)
             raise translate(reason, "connect") from error
 
     async def check_not_replaced(self, connection: AsyncServerConnection) -> None:
-        """Raise redis.ConnectionError if the server of a connection was replaced as master."""
+        """Raise ConnectionError if the server of a connection was replaced as master."""
         locator = self._locator
         if not (
-            isinstance(locator, SentinelLocator) and isinstance(connection, AsyncRedisPyConnection)
+            isinstance(locator, SentinelLocator)
+            and isinstance(connection, AsyncSocketConnection | AsyncRedisPyConnection)
         ):
             return
         if locator.must_ask:
@@ -261,7 +271,7 @@ class AsyncEngine:
         else:
             replaced = locator.replaced(connection.endpoint)
         if replaced:
-            raise redis.ConnectionError(REPLACED)
+            raise ConnectionError(REPLACED)
 
     @property
     def encoder(self) -> CommandEncoder:
@@ -349,10 +359,10 @@ class DedicatedConnection:
             for _ in commands:
                 try:
                     replies.append(await connection.receive(REPLY_TIMEOUT_S))
-                except redis.ResponseError:
+                except reply_errors():
                     failed = True  # the others still get their replies
             await self._engine.check_not_replaced(connection)
-        except (redis.RedisError, OSError):
+        except connection_errors():
             self._engine.mark_outdated(self.shard)
             await connection.close()
             return None
@@ -398,7 +408,7 @@ class DedicatedConnection:
             await connection.send(packed)
             reply = await connection.receive(block_s + REPLY_TIMEOUT_S)
             await self._engine.check_not_replaced(connection)
-        except (redis.RedisError, OSError) as error:
+        except connection_errors() as error:
             translated = translate(error, what)
             if isinstance(translated, ConnectionLost):
                 if translated.moved:

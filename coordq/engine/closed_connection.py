@@ -12,14 +12,12 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
-import redis
-
 TIMEOUT_S: Final = 0.5
 """How long to wait for the error. A server that accepts the connection sends nothing."""
 
 
 def explain(error: Exception, kind: str, options: Mapping[str, Any]) -> Exception:
-    """The server's error as a redis.ConnectionError, or `error` if it sends none.
+    """The server's error as a ConnectionError, or `error` if it sends none.
 
     kind, options: of the endpoint, see `server_discovery`. Asks only if the server closed the
     connection. Blocks for up to TIMEOUT_S.
@@ -33,7 +31,7 @@ def explain(error: Exception, kind: str, options: Mapping[str, Any]) -> Exceptio
         return error
     if not reply.startswith(b"-"):
         return error
-    return redis.ConnectionError(reply[1:].decode(errors="replace").strip())
+    return ConnectionError(reply[1:].decode(errors="replace").strip())
 
 
 def _was_closed(error: Exception) -> bool:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
-
-import redis
-from redis import exceptions
 
 from coordq.errors import (
     CoordqError,
@@ -28,6 +26,17 @@ REPLACED: Final = "the sentinels name another master by now"
 NO_WRITES: Final = ("READONLY", "NOREPLICAS", "MISCONF")
 """The server takes no writes, now or any more. When a command within a script fails, Redis 6.2 puts
 this in the middle of the text."""
+LOGIN_REFUSED: Final = (
+    "WRONGPASS",
+    "NOAUTH",
+    "invalid password",
+    "AUTH <password> called without any password",
+    "Client sent AUTH",
+)
+
+
+class ReplyError(Exception):
+    """Internal: the server answered with an error, whose whole text this holds."""
 
 
 class ConnectionLost(Exception):
@@ -47,8 +56,26 @@ class NoScriptError(Exception):
     """Internal: the server does not have the script."""
 
 
+def reply_errors() -> tuple[type[Exception], ...]:
+    """The errors after which a connection can still be used."""
+    return (ReplyError, *_if_imported("ResponseError"))
+
+
+def connection_errors() -> tuple[type[Exception], ...]:
+    """All errors of connections and locators, which `translate` takes."""
+    return (ReplyError, OSError, *_if_imported("RedisError"))
+
+
+def _if_imported(name: str) -> tuple[type[Exception], ...]:
+    """An error class of redis-py. A process that has not imported it cannot get its errors."""
+    found = getattr(sys.modules.get("redis.exceptions"), name, None)
+    return () if found is None else (found,)
+
+
 def _code(error: Exception) -> str:
     """The message with its error code, which redis-py removes for some classes."""
+    from redis import exceptions
+
     text = str(error)
     by_class = {
         exceptions.NoScriptError: "NOSCRIPT ",
@@ -68,19 +95,42 @@ def _code(error: Exception) -> str:
 
 
 def translate(error: Exception, script: str) -> Exception:
-    """What to raise instead of redis-py's `error`, for a call of `script`."""
+    """What to raise instead of one of the `connection_errors`, for a call of `script`."""
+    if isinstance(error, OSError):
+        return ConnectionLost(str(error) or type(error).__name__)
+    if not isinstance(error, ReplyError):
+        return _translate_redis_py(error, script)
+    text = str(error).removeprefix("ERR ")
+    if text.startswith(LOGIN_REFUSED):
+        return _login_refused(text)
+    if text.startswith("max number of clients"):
+        return ConnectionLost(text)
+    return _translate_reply(text, script)
+
+
+def _translate_redis_py(error: Exception, script: str) -> Exception:
+    from redis import exceptions
+
     if isinstance(error, exceptions.AuthenticationError | exceptions.AuthorizationError):
-        return RedisAccessDenied(f"Redis refused the login: {error}. Check user and password.")
+        return _login_refused(str(error))
     if isinstance(error, exceptions.NoPermissionError):
-        return RedisAccessDenied(
-            f"Redis does not allow {script}: {error}. Grant +@all ~cq:* to this user."
-        )
-    lost = redis.ConnectionError | redis.TimeoutError | OSError | exceptions.InvalidResponse
+        return _not_allowed(str(error), script)
+    if isinstance(error, exceptions.BusyLoadingError):
+        return ConnectionLost(str(error), moved=False)
+    lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.InvalidResponse
     if isinstance(error, lost):
-        if isinstance(error, exceptions.BusyLoadingError):
-            return ConnectionLost(str(error), moved=False)
         return ConnectionLost(str(error) or type(error).__name__)
     return _translate_reply(_code(error), script)
+
+
+def _login_refused(text: str) -> RedisAccessDenied:
+    return RedisAccessDenied(f"Redis refused the login: {text}. Check user and password.")
+
+
+def _not_allowed(text: str, script: str) -> RedisAccessDenied:
+    return RedisAccessDenied(
+        f"Redis does not allow {script}: {text}. Grant +@all ~cq:* to this user."
+    )
 
 
 def _translate_reply(text: str, script: str) -> Exception:
@@ -147,7 +197,7 @@ def _call_error(text: str, script: str) -> Exception:
             "Use another namespace, or move that key away."
         )
     if text.startswith("NOPERM"):
-        return RedisAccessDenied(f"Redis does not allow {script}: {text}. Grant +@all ~cq:*.")
+        return _not_allowed(text.removeprefix("NOPERM "), script)
     return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 
 

@@ -188,17 +188,39 @@ def _shards(text: str) -> int:
     return int(text)
 
 
-def _check_single_server(url: str, without_own: str, path: str) -> None:
-    from redis.connection import Connection, parse_url
+def server_options(url: str) -> tuple[str, dict[str, Any]]:
+    """The kind of connection (tcp, ssl or unix) and its options, for the URL of a single server."""
+    parts = urlsplit(url)
+    kind = {"unix": "unix", "rediss": "ssl"}.get(parts.scheme, "tcp")
+    if parts.query:
+        from redis.connection import parse_url
 
+        parsed: dict[str, Any] = dict(parse_url(url))
+        parsed.pop("connection_class", None)
+        return kind, parsed
+    texts = {"username": parts.username, "password": parts.password}
+    texts |= {"path": parts.path} if kind == "unix" else {"host": parts.hostname}
+    options: dict[str, Any] = {name: unquote(text) for name, text in texts.items() if text}
+    if kind != "unix" and parts.port is not None:
+        options["port"] = parts.port
+    if kind != "unix" and parts.path.strip("/"):
+        options["db"] = int(parts.path.strip("/"))
+    return kind, options
+
+
+def _check_single_server(url: str, without_own: str, path: str) -> None:
     if path.strip("/") and not path.strip("/").isdigit():
         raise _invalid(url, f"{path!r} is not the number of a database")
-    options: dict[str, Any] = dict(parse_url(without_own))
+    kind, options = server_options(without_own)
     # `redis://:$PASSWORD@$HOST` with an unset variable; a bare `redis://` means localhost
     if urlsplit(url).netloc and not options.keys() & {"host", "path"}:
         raise _invalid(url, "it names no host")
     _check_host(options.get("host", ""))
-    _check_options(url, options.pop("connection_class", Connection), options)
+    if kind == "ssl" or "?" in without_own:
+        from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
+
+        classes = {"tcp": Connection, "ssl": SSLConnection, "unix": UnixDomainSocketConnection}
+        _check_options(url, classes[kind], options)
 
 
 def _check_host(host: str) -> None:

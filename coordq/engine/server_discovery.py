@@ -3,6 +3,7 @@
 A shard is one Redis Cluster slot, so one node per shard is all that has to be known of a cluster.
 The answer is kept until a connection breaks or a node says MOVED. All of this is blocking code: the
 async engine calls it in a thread, and only when a server may have been replaced.
+redis-py is imported only for sentinels and clusters.
 """
 
 from __future__ import annotations
@@ -11,18 +12,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
-from typing import Any, Final, Protocol
-
-import redis
-from redis.backoff import NoBackoff
-from redis.connection import parse_url
-from redis.crc import key_slot
-from redis.retry import Retry
-from redis.sentinel import Sentinel
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base.clock import monotonic
 from coordq.engine import keys
-from coordq.engine.redis_url import RedisURL
+from coordq.engine.redis_errors import connection_errors
+from coordq.engine.redis_url import RedisURL, server_options
+
+if TYPE_CHECKING:
+    import redis
+    from redis.retry import Retry
 
 CONNECT_TIMEOUT_S = 3.0
 MASTER_VALID_S: Final = 1.0
@@ -52,6 +51,9 @@ class ServerLocator(Protocol):
 
 def _no_retries() -> Retry:
     """No retries within redis-py, because the engine repeats calls."""
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
     return Retry(NoBackoff(), 0)
 
 
@@ -59,12 +61,7 @@ class StaticLocator:
     """One server that never moves."""
 
     def __init__(self, address: RedisURL) -> None:
-        options = parse_url(address.url)
-        given = options.pop("connection_class", None)
-        kind = {redis.UnixDomainSocketConnection: "unix", redis.SSLConnection: "ssl"}.get(
-            given, "tcp"
-        )
-        self._endpoint = Endpoint(kind, options)
+        self._endpoint = Endpoint(*server_options(address.url))
 
     def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
         """The server."""
@@ -98,6 +95,8 @@ class SentinelLocator:
     """The master of a service, according to its sentinels."""
 
     def __init__(self, address: RedisURL) -> None:
+        from redis.sentinel import Sentinel
+
         self._service = address.service
         self._options = dict(address.options)
         self._kind = "ssl" if self._options.pop("ssl", False) else "tcp"
@@ -131,7 +130,7 @@ class SentinelLocator:
                 pause_s = MASTER_VALID_S
                 try:
                     self.locate(0, refresh=True)
-                except redis.RedisError:
+                except connection_errors():
                     pause_s = SENTINELS_PAUSE_S
                 self._ask_at = monotonic() + pause_s
         return self._known != endpoint
@@ -150,6 +149,8 @@ class SentinelLocator:
         redis-py's own method uses another command, which learns of a promotion later. The sentinel
         that answered is asked first the next time.
         """
+        import redis
+
         sentinels, failures = self._sentinel.sentinels, []
         for at, client in enumerate(sentinels):
             try:
@@ -182,6 +183,9 @@ class ClusterLocator:
 
     def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
         """The primary of the shard's slot."""
+        import redis
+        from redis.crc import key_slot
+
         slot = key_slot(keys.root(self._namespace, shard).encode())
         with self._lock:
             if refresh or not self._slots:
@@ -196,6 +200,8 @@ class ClusterLocator:
 
         A node that is cut off from the others answers as well, with what was true before.
         """
+        import redis
+
         failures: list[str] = []
         for host, port in self._nodes:
             client = redis.Redis(

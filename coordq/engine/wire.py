@@ -2,7 +2,7 @@
 
 redis-py's command layer costs a third of the round trip to a local Redis. coordq sends nearly only
 one command, EVALSHA, so it encodes that itself (with hiredis, in C) and uses redis-py for what is
-hard: sockets, TLS, authentication, timeouts, and the reply parser.
+hard: TLS, sentinels, clusters and blocking sockets. See also `async_socket.py`.
 """
 
 from __future__ import annotations

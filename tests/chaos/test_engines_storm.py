@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from coordq import connect
-from coordq.engine.async_engine import AsyncEngine, AsyncRedisPyConnection, open_async_engine
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.async_socket import AsyncSocketConnection
 from coordq.engine.sync_engine import RedisPyConnection, open_engine
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.queues.calls import get_namespace_stats
@@ -122,8 +123,8 @@ def test_every_connection_has_keepalive(redis_url: str, namespace: str) -> None:
     async def run_all() -> None:
         async with await open_async_engine(redis_url, namespace=namespace) as engine:
             link = await engine.connect(0)
-            assert isinstance(link, AsyncRedisPyConnection)
-            check_keepalive(link._connection._writer.get_extra_info("socket"))
+            assert isinstance(link, AsyncSocketConnection)
+            check_keepalive(link._writer.get_extra_info("socket"))
             await link.close()
 
     asyncio.run(run_all())

@@ -15,6 +15,7 @@ import pytest
 
 import coordq
 from coordq.base import features, settings
+from coordq.engine.scripts import lua_root
 from tests.waiting import wait_until
 
 MODULES_MAX: Final = 90
@@ -30,6 +31,7 @@ UNUSED_BY_WORKERS: Final = (
     "multiprocessing",
     "numpy",
     "pydantic",
+    "redis",
     "rich",
     "tenacity",
     "yaml",
@@ -154,6 +156,7 @@ def test_everyday_work_needs_no_optional_folder(
     """Import contracts see neither the table of features nor the command line's own imports."""
     original, copy = Path(coordq.__file__).parent, tmp_path / "site" / "coordq"
     shutil.copytree(original, copy)
+    shutil.copytree(Path(str(lua_root())), copy / "lua", dirs_exist_ok=True)  # as in the wheel
     for folder in ("coordination", "integrations"):
         shutil.rmtree(copy / folder)
     (tmp_path / "agents.py").write_text(LISTENING_AGENT)
