@@ -116,15 +116,6 @@ def test_a_dry_run_reports_problems(shell: Shell, client: Client) -> None:
     assert client.topology.get().version == 0
 
 
-def test_a_dry_run_shows_weak_points(shell: Shell) -> None:
-    """Offline members are no problem."""
-    said = shell("fleet", "topology", "set", "--dry-run", "star", "a", "b", "c")
-
-    assert said.exit_code == 0
-    assert "single points of failure\ta\n" in said.stdout
-    assert "longest path\t2 hops" in said.stdout
-
-
 def test_set_from_a_file(shell: Shell, tmp_path: Path) -> None:
     """JSON from `show`, or YAML."""
     shell("fleet", "topology", "set", "ring", "a", "b", "c")

@@ -58,27 +58,3 @@ def find_cycle(graph: Graph, *, one_way: bool) -> list[str]:
             elif neighbor not in finished:
                 path[neighbor] = node, iter(graph[neighbor])
     return []
-
-
-def articulation_points(graph: Graph) -> set[str]:
-    """The nodes without which a connected two-way graph falls apart (Hopcroft and Tarjan, 1973)."""
-    root = next(iter(graph))
-    depth, lowest = {root: 0}, {root: 0}  # lowest: the least depth that a node's subtree links to
-    path, points = [(root, iter(graph[root]))], set()
-    while path:
-        node, neighbors = path[-1]
-        neighbor = next(neighbors, None)
-        if neighbor is None:
-            path.pop()
-            if len(path) > 1:
-                parent = path[-1][0]
-                lowest[parent] = min(lowest[parent], lowest[node])
-                if lowest[node] >= depth[parent]:
-                    points.add(parent)
-        elif neighbor in depth:
-            lowest[node] = min(lowest[node], depth[neighbor])
-        else:
-            depth[neighbor] = lowest[neighbor] = len(path)
-            path.append((neighbor, iter(graph[neighbor])))
-    children_of_root = list(depth.values()).count(1)
-    return points | {root} if children_of_root > 1 else points

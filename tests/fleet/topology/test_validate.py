@@ -11,10 +11,9 @@ from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.graph import articulation_points, find_cycle, make_graph
-from coordq.fleet.topology.metrics import measure
+from coordq.fleet.topology.graph import find_cycle, make_graph
 from coordq.fleet.topology.model import Pair, Topology, read_topology
-from coordq.fleet.topology.validate import check_topology, count_links, find_problems
+from coordq.fleet.topology.validate import check_topology, find_problems
 from tests.raising import raises_code
 
 AB = ("a", "b", "c", "d", "e", "f")
@@ -213,17 +212,6 @@ def test_a_reported_cycle_follows_the_links(*, links: list[Pair], one_way: bool)
     assert all(node in linked[path[at - 1]] for at, node in enumerate(path))
 
 
-@given(st.integers(1, 12), st.integers(0, 10_000))
-def test_articulation_points_agree_with_networkx(size: int, seed: int) -> None:
-    """Graphs with cycles have cases that trees and stars lack."""
-    drawn = nx.relabel_nodes(nx.gnp_random_graph(size, 0.3, seed=seed), str)
-    drawn = drawn.subgraph(max(nx.connected_components(drawn), key=len))
-
-    found = articulation_points(make_graph(drawn, drawn.edges, one_way=False))
-
-    assert found == set(nx.articulation_points(drawn))
-
-
 def closure(pairs: set[Pair]) -> set[Pair]:
     """The transitive closure."""
     known = set(pairs)
@@ -267,34 +255,3 @@ def test_members_are_taken_from_the_options() -> None:
     assert graph("ab", "bc").members == ("a", "b", "c")
     assert make_topology("tree", reports={"b": "a", "c": "b"}).members == ("a", "b", "c")
     assert make_topology("groups", groups=[["a", "b"], ["c"]]).members == ("a", "b", "c")
-
-
-# -- metrics ---------------------------------------------------------------------------------------
-
-
-def test_metrics_show_single_points_of_failure() -> None:
-    """As `coordq fleet topology check` prints them."""
-    star, ring = measure(make_topology("star", AB)), measure(make_topology("ring", AB))
-    tree, mesh = measure(make_topology("tree", AB, fanout=2)), measure(make_topology("mesh", AB))
-
-    assert (star.single_points_of_failure, star.diameter, star.most_links) == (("a",), 2, 5)
-    assert (ring.single_points_of_failure, ring.diameter, ring.links) == ((), 3, 6)
-    assert (tree.single_points_of_failure, tree.diameter) == (("a", "b", "c"), 4)
-    assert (mesh.single_points_of_failure, mesh.diameter, mesh.links) == ((), 1, 15)
-
-
-@given(st.integers(1, 30), st.sampled_from(["mesh", "star", "tree", "groups"]))
-def test_metrics_agree_with_networkx(size: int, kind: str) -> None:
-    """Some are known from the kind, and not measured."""
-    topology = make_topology(kind, [f"a{n}" for n in range(size)])
-    drawn = nx.Graph(list(topology.all_links()))
-    drawn.add_nodes_from(topology.members)
-
-    seen = measure(topology)
-
-    assert seen.links == drawn.number_of_edges()
-    assert seen.diameter == nx.diameter(drawn)
-    assert set(seen.single_points_of_failure) == set(nx.articulation_points(drawn))
-    assert dict(count_links(topology)) | {one: 0 for one in topology.members if size == 1} == dict(
-        drawn.degree()
-    )

@@ -16,7 +16,6 @@ from coordq.interfaces.cli.shared_options import reason_option, user_name
 from coordq.interfaces.cli.views.table import print_fields, print_json, print_text
 from coordq.interfaces.cli.views.topology import (
     diff_fields,
-    metrics_fields,
     print_drawing,
     version_fields,
 )
@@ -130,14 +129,11 @@ def topology_set(
 
 
 def _print_diff(cli: GlobalOptions, diff: TopologyDiff) -> None:
-    """Print the changes, and the distances and single points of failure of a valid topology."""
-    from coordq.fleet.topology.metrics import measure
-
-    metrics = None if diff.problems or diff.planned is None else measure(diff.planned)
+    """Print the changes. Problems of the new topology end the command with exit code 1."""
     if cli.json:
-        print_json({**diff.to_json(), "metrics": metrics})
+        print_json(diff)
     else:
-        print_fields([*diff_fields(diff), *(metrics_fields(metrics) if metrics else [])])
+        print_fields(diff_fields(diff))
     if diff.problems:
         raise PartialFailure(1)
 

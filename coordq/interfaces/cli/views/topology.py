@@ -7,14 +7,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
-from coordq.base.wording import join_names, pluralize
+from coordq.base.wording import join_names
 from coordq.interfaces.cli.views.table import Cell, Fields, on_terminal, print_rich, print_text
 from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.topology.calls import TopologyVersion
     from coordq.fleet.topology.diff import TopologyDiff
-    from coordq.fleet.topology.metrics import TopologyMetrics
     from coordq.fleet.topology.model import Topology
 
 DRAWN_MAX: Final = 200
@@ -150,22 +149,6 @@ def _adaptive(topology: Topology) -> str:
         f"a star up to {adapt.star_max} agents, a tree up to {adapt.tree_max}, then groups of "
         f"{adapt.group_size}; changes after {format_duration(adapt.settle_s * 1000)}"
     )
-
-
-def metrics_fields(metrics: TopologyMetrics) -> Fields:
-    """Size, distances and weak points of a topology."""
-    longest = "not measured" if metrics.diameter is None else pluralize(metrics.diameter, "hop")
-    weak = join_names(metrics.single_points_of_failure, NAMES_SHOWN) or "none"
-    return [
-        ("agents", format_number(metrics.agents)),
-        ("links", format_number(metrics.links)),
-        ("longest path", longest),
-        ("most links", f"{metrics.most_linked_agent}, {pluralize(metrics.most_links, 'link')}"),
-        (
-            "single points of failure",
-            Cell(weak, "yellow" if metrics.single_points_of_failure else ""),
-        ),
-    ]
 
 
 def diff_fields(diff: TopologyDiff) -> Fields:
