@@ -65,8 +65,8 @@ class AsyncTopologyAPI(AsyncAPIBase):
         expected_version: the version that must be set now; 0 for none.
         by, reason: for the event and the history.
         Other options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
-        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
-        `non_members`, `in_flight` and `adapt`. See coordq.Topology.
+        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
+        `in_flight` and `adapt`. See coordq.Topology.
 
         Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
         (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without

@@ -26,7 +26,7 @@ KIND_OPTIONS: Final = {
     "graph": ("links", "one_way", "acyclic", "reports"),
 }
 """Options of one kind only."""
-COMMON_OPTIONS: Final = ("degree_max", "non_members", "in_flight", "adapt")
+COMMON_OPTIONS: Final = ("non_members", "in_flight", "adapt")
 
 
 def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> Topology:
@@ -37,7 +37,7 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     they are filled with `group_size` members each. graph: `links`, `one_way`, `acyclic`, `reports`.
     auto: star, tree or groups, by the number of agents, and from then on by the rules in `adapt`.
     Members can be omitted if groups, reports or links name them all. See `Topology` for
-    `degree_max`, `non_members`, `in_flight` and `adapt`.
+    `non_members`, `in_flight` and `adapt`.
 
     Raises InvalidInput (invalid-topology, invalid-name); `check` validates the graph.
     """

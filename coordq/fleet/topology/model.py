@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
-from coordq.base.number_validation import is_whole
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
@@ -45,8 +44,6 @@ class Topology:
     """graph: the first agent of a link may send to the second, but not the other way."""
     acyclic: bool = False
     """graph: it must have no cycles."""
-    degree_max: int = 0
-    """The highest number of links per agent; 0: no limit."""
     non_members: str = "refuse"
     """Agents that are not members: refuse (they may not send), or allow."""
     in_flight: str = "deliver"
@@ -148,7 +145,6 @@ def read_topology(facts: object) -> Topology:
         links=_pairs("links", facts.get("links", ())),
         one_way=_flag("one_way", facts.get("one_way", False)),
         acyclic=_flag("acyclic", facts.get("acyclic", False)),
-        degree_max=_number("degree_max", facts.get("degree_max", 0)),
         non_members=_choice("non_members", facts.get("non_members", "refuse"), ("refuse", "allow")),
         in_flight=_choice("in_flight", facts.get("in_flight", "deliver"), ("deliver", "return")),
         adapt=_adapt(facts.get("adapt")),
@@ -214,14 +210,6 @@ def _groups(given: object) -> tuple[tuple[str, ...], ...]:
 def _flag(field: str, given: object) -> bool:
     if not isinstance(given, bool):
         raise invalid_topology("form", f"{field}={given!r}: use True or False.")
-    return given
-
-
-def _number(field: str, given: object) -> int:
-    if not is_whole(given, 0, MEMBERS_MAX):
-        raise invalid_topology(
-            "form", f"{field}={given!r}: give a whole number up to {MEMBERS_MAX:,}, 0: any."
-        )
     return given
 
 

@@ -27,7 +27,7 @@ class Problem(JSONFields):
 
     rule: str
     """size, duplicate, unknown-agent, self-loop, orphan, disconnected, cycle, two-managers, roots,
-    unlinked-report, degree, hub or unregistered."""
+    unlinked-report, hub or unregistered."""
     message: str
     agents: tuple[str, ...]
     """The agents that break it."""
@@ -64,7 +64,7 @@ def find_problems(
     if registered is not None:
         found += _unregistered_agents(topology, registered)
     if not found:  # the graph would only repeat these problems
-        found += [*_graph_problems(topology), *_degrees(topology)]
+        found += _graph_problems(topology)
     return tuple(found)
 
 
@@ -177,22 +177,3 @@ def _cycle(links: Iterable[tuple[str, str]], words: str, *, one_way: bool) -> It
         [*path[:NAMED_MAX], "..."] if len(path) > NAMED_MAX else [*path, path[0]]
     )
     yield Problem("cycle", words.format(cycle_text), tuple(path))
-
-
-def _degrees(topology: Topology) -> Iterator[Problem]:
-    most = topology.degree_max
-    if not most:
-        return
-    degrees = count_links(topology)
-    over = [one for one in topology.members if degrees[one] > most]
-    if over:
-        words = f"Agents with more than {most} links: {{}}."
-        yield _problem("degree", words, over)
-
-
-def count_links(topology: Topology) -> Counter[str]:
-    """The number of links of each member, in either direction."""
-    if topology.kind == "mesh":
-        return Counter(dict.fromkeys(topology.members, len(topology.members) - 1))
-    pairs = {(min(pair), max(pair)) for pair in topology.all_links()}
-    return Counter(one for pair in pairs for one in pair)

@@ -49,9 +49,6 @@ WRONG: list[tuple[Topology, str, tuple[str, ...]]] = [
     (graph("ab", "bc", reports=[("c", "a")]), "unlinked-report", ("c",)),
     (graph("ab", one_way=True, reports=[("b", "a")]), "unlinked-report", ("b",)),
     (graph("ab", "bc", reports=[("a", "b"), ("b", "a")]), "cycle", ("a", "b")),
-    (make_topology("star", ["a", "b", "c"], degree_max=1), "degree", ("a",)),
-    (make_topology("mesh", ["a", "b", "c"], degree_max=1), "degree", ("a", "b", "c")),
-    (graph("ab", "ac", "ad", degree_max=2), "degree", ("a",)),
 ]  # fmt: skip
 
 
@@ -103,8 +100,6 @@ def test_unregistered_agents_are_reported_if_checked() -> None:
         ("graph", ["a"], {"links": ["ab"]}, "not a pair"),
         ("graph", ["a"], {"links": 5}, "pairs of names"),
         ("graph", ["a"], {"one_way": "yes"}, "True or False"),
-        ("mesh", ["a"], {"degree_max": -1}, "whole number"),
-        ("mesh", ["a"], {"degree_max": 1.5}, "whole number"),
         ("mesh", ["a"], {"non_members": "maybe"}, "refuse, allow"),
         ("mesh", ["a"], {"in_flight": "drop"}, "deliver, return"),
         ("mesh", ["a"], {"adapt": 5}, "settings by name"),
@@ -150,15 +145,12 @@ PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES))
     links=st.lists(PAIRS, max_size=12),
     one_way=st.booleans(),
     acyclic=st.booleans(),
-    degree_max=st.integers(0, 4),
 )
 def test_validation_agrees_with_transitive_closure(
-    *, links: list[Pair], one_way: bool, acyclic: bool, degree_max: int
+    *, links: list[Pair], one_way: bool, acyclic: bool
 ) -> None:
     """That is simple code, which shares nothing with the validation."""
-    topology = make_topology(
-        "graph", NODES, links=links, one_way=one_way, acyclic=acyclic, degree_max=degree_max
-    )
+    topology = make_topology("graph", NODES, links=links, one_way=one_way, acyclic=acyclic)
 
     rules = {one.rule for one in find_problems(topology)}
 
@@ -172,9 +164,6 @@ def test_validation_agrees_with_transitive_closure(
     assert ("orphan" in rules) == bool(alone)
     assert ("disconnected" in rules) == (len([part for part in parts if len(part) > 1]) > 1)
     assert ("cycle" in rules) == (acyclic and has_cycle(links, parts, one_way=one_way))
-    over = any(sum(n in pair for pair in {tuple(sorted(p)) for p in links}) > degree_max
-               for n in NODES)  # fmt: skip
-    assert ("degree" in rules) == (degree_max > 0 and over)
 
 
 @given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())

@@ -164,7 +164,7 @@ def test_other_files_have_text_where_text_is_wanted(
     """Agents, routes and phrases may look like numbers."""
     routes, topology = tmp_path / "r.yaml", tmp_path / "t.yaml"
     routes.write_text("routes: {404: {texts: [1.10], threshold: 0.50}}")
-    topology.write_text("{kind: ring, members: [007, 1.10, 3], degree_max: 2}")
+    topology.write_text("{kind: ring, members: [007, 1.10, 3], acyclic: false}")
 
     shown = Shell(redis_url, client.namespace).json(
         "fleet", "topology", "set", "--file", str(topology)

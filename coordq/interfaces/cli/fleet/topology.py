@@ -77,7 +77,7 @@ def _read(file: Path) -> Topology:
         raise invalid_topology("form", f"{file}: {error}.") from error
     if isinstance(fields, dict) and {"version", "topology"} <= set(fields):
         fields = fields["topology"]  # from `coordq fleet topology show --json`
-    return read_topology(as_text(fields, except_keys={"one_way", "acyclic", "degree_max", "adapt"}))
+    return read_topology(as_text(fields, except_keys={"one_way", "acyclic", "adapt"}))
 
 
 @topology_command.command("set")

@@ -133,7 +133,6 @@ def version_fields(version: TopologyVersion) -> Fields:
     optional = {
         "reason": one_line(version.reason),
         "links": "one way" if topology.one_way else "",
-        "degree": f"at most {topology.degree_max}" if topology.degree_max else "",
         "non-members": "may talk" if topology.non_members == "allow" else "",
         "in flight": "returned" if topology.in_flight == "return" else "",
         "adaptive": _adaptive(topology),
