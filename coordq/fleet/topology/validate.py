@@ -7,7 +7,7 @@ checked: they are right by construction.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from coordq.base.json_fields import JSONFields
@@ -27,19 +27,19 @@ class Problem(JSONFields):
 
     rule: str
     """size, duplicate, unknown-agent, self-loop, orphan, disconnected, cycle, two-managers, roots,
-    unlinked-report, hub or unregistered."""
+    unlinked-report or hub."""
     message: str
     agents: tuple[str, ...]
     """The agents that break it."""
 
 
-def check_topology(topology: Topology, registered: Collection[str] | None = None) -> Topology:
+def check_topology(topology: Topology) -> Topology:
     """Return the topology if it is valid.
 
-    The error has `rule`, `agents` and `find_problems`, which are all of them.
+    The error has `rule`, `agents` and `problems`, which are all of them.
     Raises InvalidInput (invalid-topology) with its first problem.
     """
-    found = find_problems(topology, registered)
+    found = find_problems(topology)
     if found:
         raise InvalidInput(
             _summary(found),
@@ -56,13 +56,9 @@ def _summary(found: Sequence[Problem]) -> str:
     return found[0].message + more
 
 
-def find_problems(
-    topology: Topology, registered: Collection[str] | None = None
-) -> tuple[Problem, ...]:
-    """All problems. registered: names of the existing agents; None: not checked."""
+def find_problems(topology: Topology) -> tuple[Problem, ...]:
+    """All problems of a topology; none if it is valid."""
     found = [*_members(topology), *_names(topology), *_loops(topology)]
-    if registered is not None:
-        found += _unregistered_agents(topology, registered)
     if not found:  # the graph would only repeat these problems
         found += _graph_problems(topology)
     return tuple(found)
@@ -104,13 +100,6 @@ def _names(topology: Topology) -> Iterator[Problem]:
         yield _problem("unknown-agent", "Agents that are not members: {}.", unknown)
     if topology.kind == "star" and not topology.hub and topology.members:
         yield Problem("hub", "A star needs a hub: give the agent in the middle.", ())
-
-
-def _unregistered_agents(topology: Topology, registered: Collection[str]) -> Iterator[Problem]:
-    known = set(registered)
-    missing = [one for one in topology.members if one not in known]
-    if missing:
-        yield _problem("unregistered", "Agents that are not registered: {}.", missing)
 
 
 def _loops(topology: Topology) -> Iterator[Problem]:

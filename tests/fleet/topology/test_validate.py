@@ -75,13 +75,6 @@ def test_all_problems_are_reported_at_once() -> None:
     assert rules == ["duplicate", "unknown-agent", "self-loop"]
 
 
-def test_unregistered_agents_are_reported_if_checked() -> None:
-    """A plan for future agents is no mistake."""
-    (found,) = find_problems(make_topology("mesh", ["a", "b"]), registered={"a"})
-
-    assert (found.rule, found.agents) == ("unregistered", ("b",))
-
-
 @pytest.mark.parametrize(
     ("kind", "members", "options", "words"),
     [
