@@ -125,7 +125,6 @@ def record_calls(
     report: CallReport | None = None,
     *,
     ask: bool = False,
-    probe_timeout_ms: int = PROBE_TIMEOUT_MS,
 ) -> Call[BreakerReply]:
     """Report calls, and ask whether the next one is allowed.
 
@@ -148,7 +147,7 @@ def record_calls(
         counts.token,
         counts.outcome,
         int(ask),
-        probe_timeout_ms,
+        PROBE_TIMEOUT_MS,
     )
     return Call("breakers/record_calls", 0, args, _answer)
 

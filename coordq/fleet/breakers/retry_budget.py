@@ -10,35 +10,20 @@ from collections import deque
 from threading import Lock
 from typing import Final
 
-from coordq.base.number_validation import is_number, is_whole
-from coordq.errors import InvalidInput
-
 WINDOW_S: Final = 10.0
 SLICE_S: Final = 1.0
+RETRY_SHARE: Final = 0.2
+"""Retries in a window, as a share of the calls."""
+RETRIES_MIN: Final = 3
+"""So many retries are allowed in a window, however few calls it has."""
 
 
 class RetryBudget:
-    """The retry budget of one process for one subject. Thread-safe.
+    """The retry budget of one process for one subject. Thread-safe."""
 
-    share: retries in ten seconds, as a share of the calls. floor: how many retries are always
-    allowed in ten seconds. Raises InvalidInput (invalid-breaker).
-    """
+    __slots__ = ("_lock", "_slices")
 
-    __slots__ = ("_floor", "_lock", "_share", "_slices")
-
-    def __init__(self, share: float = 0.2, min_retries: int = 3) -> None:
-        if not is_number(share, 0, 1):
-            raise InvalidInput(
-                f"share={share!r}: give a share from 0 to 1.", code="invalid-breaker", field="share"
-            )
-        if not is_whole(min_retries, 0, 1000):
-            raise InvalidInput(
-                f"min_retries={min_retries!r}: give a whole number of retries up to 1000.",
-                code="invalid-breaker",
-                field="floor",
-            )
-        self._share = share
-        self._floor = min_retries
+    def __init__(self) -> None:
         self._slices: deque[list[float]] = deque()
         self._lock = Lock()
 
@@ -53,7 +38,7 @@ class RetryBudget:
             latest = self._slice(now_s)
             calls = sum(each[1] for each in self._slices)
             retries = sum(each[2] for each in self._slices)
-            if retries + 1 > max(self._floor, self._share * calls):
+            if retries + 1 > max(RETRIES_MIN, RETRY_SHARE * calls):
                 return False
             latest[2] += 1
             return True

@@ -16,7 +16,6 @@ from coordq.fleet.breakers import calls
 from coordq.fleet.breakers.bulkhead import check_limit
 from coordq.fleet.breakers.calls import CallReport
 from coordq.fleet.breakers.model import Thresholds, make_thresholds, read_thresholds
-from coordq.fleet.breakers.retry_budget import RetryBudget
 from tests.fleet.breakers.breaker_helpers import (
     pass_time,
     read_breaker,
@@ -385,10 +384,6 @@ def test_invalid_subjects_are_refused(subject: Any) -> None:
         lambda: calls.record_calls("api", CallReport(failures=10**9)),
         lambda: calls.override("api", "ajar", by="ada"),
         lambda: calls.override("api", "open", by=5),  # type: ignore[arg-type]
-        lambda: RetryBudget(share=2),
-        lambda: RetryBudget(share=True),
-        lambda: RetryBudget(min_retries=-1),
-        lambda: RetryBudget(min_retries=1.5),  # type: ignore[arg-type]
         lambda: check_limit(-1, 0),
         lambda: check_limit(1.5, 0),
         lambda: check_limit(1, -1),

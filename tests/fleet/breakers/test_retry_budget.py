@@ -12,18 +12,16 @@ from hypothesis import strategies as st
 
 from coordq.errors import BulkheadFull
 from coordq.fleet.breakers.bulkhead import AsyncBulkhead, Bulkhead
-from coordq.fleet.breakers.retry_budget import WINDOW_S, RetryBudget
+from coordq.fleet.breakers.retry_budget import RETRIES_MIN, RETRY_SHARE, WINDOW_S, RetryBudget
 from tests.waiting import wait_until
 
 STEPS = st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["call", "fail"])), max_size=200)
 
 
-@given(STEPS, st.floats(0, 1), st.integers(0, 5))
-def test_retries_are_at_most_a_share_of_calls(
-    steps: list[tuple[float, str]], share: float, floor: int
-) -> None:
+@given(STEPS)
+def test_retries_are_at_most_a_share_of_calls(steps: list[tuple[float, str]]) -> None:
     """In any ten seconds; a minimum allows retries of rare calls."""
-    budget, now = RetryBudget(share, floor), 1000.0
+    budget, now = RetryBudget(), 1000.0
     called: list[float] = []
     retried: list[float] = []
     for pause, what in steps:
@@ -36,18 +34,18 @@ def test_retries_are_at_most_a_share_of_calls(
             # counts are per second, so the oldest are between nine and ten seconds old
             recent = sum(at > now - WINDOW_S for at in called)
             lately = sum(at > now - WINDOW_S + 1 for at in retried)
-            assert lately <= max(floor, share * recent)
+            assert lately <= max(RETRIES_MIN, RETRY_SHARE * recent)
 
 
 def test_a_used_budget_grows_again() -> None:
     """With calls, and with time."""
-    budget = RetryBudget(share=0.5, min_retries=1)
-    for _ in range(4):
+    budget = RetryBudget()
+    for _ in range(20):
         budget.count_call(0)
-    assert [budget.may_retry(0) for _ in range(3)] == [True, True, False]
+    assert [budget.may_retry(0) for _ in range(5)] == [True] * 4 + [False]
 
-    budget.count_call(1)
-    budget.count_call(1)
+    for _ in range(5):
+        budget.count_call(1)
     assert budget.may_retry(1)
     assert not budget.may_retry(1)
 
