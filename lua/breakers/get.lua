@@ -8,8 +8,8 @@ ARGV[1...]         subjects; none: all, those that were written last first, up t
 Returns  {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good, trials, own,
            thresholds, who, why}, ...}
          known     0 when nothing is stored about it: it is closed
-         window    {calls, failures, slow} in the window
-         totals    {calls, failures, slow, refused} since it was created
+         window    {calls, failures} in the window
+         totals    {calls, failures, refused} since it was created
          good      trial calls that succeeded; trials: those that have not ended
          own       1 when it has thresholds of its own
          thresholds see lib/breaker
@@ -30,7 +30,7 @@ for _, subject in ipairs(subjects) do
     found[#found + 1] = {
       subject, breaker.known and 1 or 0, breaker.state, breaker.forced or '', breaker.wait_ms(), breaker.since or '0',
       breaker.opened or '0', breaker.window_totals(),
-        { breaker.calls or '0', breaker.failures or '0', breaker.slow or '0', breaker.refused or '0' },
+        { breaker.calls or '0', breaker.failures or '0', breaker.refused or '0' },
       breaker.good or '0', breaker.count_probes(), breaker.set and 1 or 0, breaker.set or THRESHOLDS,
         breaker.who or '', breaker.why or '',
     }

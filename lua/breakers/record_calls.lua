@@ -7,12 +7,11 @@ ARGV[1]  subject   what is called
 ARGV[2]  nonce     new for every call of this script, the same when it is repeated after a lost reply
 ARGV[3]  calls     how many calls have ended since the last report
 ARGV[4]  failures  how many of them failed
-ARGV[5]  slow      how many of them were slow, failed or not
-ARGV[6]  refused   how many were not made, because it was open
-ARGV[7]  token     of a trial call that has ended; "" for none
-ARGV[8]  outcome   of that call: good, bad, or "none" if it says nothing about the subject
-ARGV[9]  ask       1 when the caller wants to make a call now
-ARGV[10] trial_ms  how long a trial call may take before another one may be made
+ARGV[5]  refused   how many were not made, because it was open
+ARGV[6]  token     of a trial call that has ended; "" for none
+ARGV[7]  outcome   of that call: good, bad, or "none" if it says nothing about the subject
+ARGV[8]  ask       1 when the caller wants to make a call now
+ARGV[9]  trial_ms  how long a trial call may take before another one may be made
 
 Returns  {state, forced, wait_ms, allowed, token, thresholds}
          state     closed, open or half-open; forced: open, closed or ""
@@ -26,20 +25,17 @@ Returns  {state, forced, wait_ms, allowed, token, thresholds}
 --- @include lib/leader_event
 --- @include lib/breaker
 local REMEMBERED_MS, ASK_AGAIN_MS = 60000, 1000
-local subject, nonce, token, outcome = ARGV[1], ARGV[2], ARGV[7], ARGV[8]
+local subject, nonce, token, outcome = ARGV[1], ARGV[2], ARGV[6], ARGV[7]
 local breaker = load_breaker(subject)
-local calls, failures, slow = tonumber(ARGV[3]), tonumber(ARGV[4]), tonumber(ARGV[5])
+local calls, failures = tonumber(ARGV[3]), tonumber(ARGV[4])
 
 local function judge()
-  if breaker.forced or breaker.state ~= 'closed' or failures + slow == 0 then return end
+  if breaker.forced or breaker.state ~= 'closed' or failures == 0 then return end
   local sums = breaker.window_totals()
   if sums[1] < breaker.least then return end
   if sums[2] >= breaker.need_failures and sums[2] >= breaker.share * sums[1] and sums[2] > 0 then
     breaker.change_state('open', string.format('%d of %d calls failed in %g s', sums[2], sums[1],
       breaker.window_ms / 1000))
-  elseif breaker.slow_ms > 0 and sums[3] > 0 and sums[3] >= breaker.slow_share * sums[1] then
-    breaker.change_state('open', string.format('%d of %d calls took over %g s', sums[3], sums[1],
-      breaker.slow_ms / 1000))
   end
 end
 
@@ -59,12 +55,11 @@ end
 
 if redis.call('SET', KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
   if calls > 0 then
-    breaker.add_calls(calls, failures, slow)
+    breaker.add_calls(calls, failures)
     redis.call('HINCRBY', breaker.key(), 'calls', calls)
     if failures > 0 then redis.call('HINCRBY', breaker.key(), 'failures', failures) end
-    if slow > 0 then redis.call('HINCRBY', breaker.key(), 'slow', slow) end
   end
-  if ARGV[6] ~= '0' then redis.call('HINCRBY', breaker.key(), 'refused', ARGV[6]) end
+  if ARGV[5] ~= '0' then redis.call('HINCRBY', breaker.key(), 'refused', ARGV[5]) end
   if token ~= '' then end_try() end
   judge()
 end
@@ -74,15 +69,15 @@ if breaker.forced then
   allowed = breaker.forced == 'closed' and 1 or 0
 elseif breaker.state == 'closed' then
   allowed = 1
-elseif ARGV[9] == '1' then
+elseif ARGV[8] == '1' then
   if breaker.state == 'open' and wait == 0 then breaker.change_state('half-open', 'trial calls allowed') end
   if breaker.state == 'half-open' then
     if not breaker['@' .. nonce] and breaker.count_probes() + (tonumber(breaker.good or '') or 0) < breaker.probes then
-      breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARGV[10]))
+      breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARGV[9]))
       breaker.set_fields('@' .. nonce, breaker['@' .. nonce])
     end
     if breaker['@' .. nonce] then allowed, mine = 1, nonce else wait = math.min(ASK_AGAIN_MS, breaker.recovery_ms) end
   end
 end
-if breaker.known or calls > 0 or ARGV[6] ~= '0' then breaker.touch() end
+if breaker.known or calls > 0 or ARGV[5] ~= '0' then breaker.touch() end
 return { breaker.state, breaker.forced or '', wait, allowed, mine, breaker.set or THRESHOLDS }

@@ -8,17 +8,17 @@ lib/breaker: reads and changes a circuit breaker, HASH breaker:<subject> on shar
   opened    how often it has opened
   good      when half-open: how many trial calls succeeded
   @<token>  when half-open: a trial call, and until when it may take, ms
-  b0 .. b9  the window, "<number of the tenth> <calls> <failures> <slow>"
-  calls, failures, slow, refused   totals since the HASH was created
+  b0 .. b9  the window, "<number of the tenth> <calls> <failures>"
+  calls, failures, refused   totals since the HASH was created
   set       thresholds, if it has its own, in the form of THRESHOLDS below
   who, why  who forced it, and the reason of the last change
 
-THRESHOLDS: failures, share of calls that must be failures, least calls in the window, slow_ms (0 none),
-share of calls that must be slow, window_ms, recovery_ms, trial calls when half-open.
+THRESHOLDS: failures, share of calls that must be failures, least calls in the window, window_ms, recovery_ms,
+trial calls when half-open.
 `coordq/fleet/breakers/model.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
 written. A breaker that was not written for a day expires, unless it is forced or has its own thresholds.
 ]]
-local THRESHOLDS = '5 0.5 5 0 0.8 60000 30000 3'
+local THRESHOLDS = '5 0.5 5 60000 30000 3'
 local TENTHS, KEPT_MS = 10, 86400000
 
 -- Loads the breaker of a subject. looks: the caller will not change it.
@@ -30,33 +30,32 @@ local function load_breaker(subject, looks)
   for i = 1, #flat, 2 do breaker[flat[i]] = flat[i + 1] end
   breaker.known = #flat > 0
   if breaker.state ~= 'open' and breaker.state ~= 'half-open' then breaker.state = 'closed' end
-  if breaker.set and not string.find(breaker.set .. ' ', '^' .. string.rep('%d[%d.e-]* ', 8)) then breaker.set = nil end
+  if breaker.set and not string.find(breaker.set .. ' ', '^' .. string.rep('%d[%d.e-]* ', 6)) then breaker.set = nil end
   local thresholds = {}
   for word in string.gmatch(breaker.set or THRESHOLDS, '%S+') do thresholds[#thresholds + 1] = tonumber(word) or 0 end
-  breaker.need_failures, breaker.share, breaker.least, breaker.slow_ms = unpack(thresholds, 1, 4)
-  breaker.slow_share, breaker.window_ms, breaker.recovery_ms, breaker.probes = unpack(thresholds, 5, 8)
+  breaker.need_failures, breaker.share, breaker.least = unpack(thresholds, 1, 3)
+   breaker.window_ms, breaker.recovery_ms, breaker.probes = unpack(thresholds, 4, 6)
   local tenth = math.floor(now / (math.max(1, breaker.window_ms) / TENTHS))
 
   function breaker.set_fields(...) redis.call('HSET', key, ...) end
 
-  -- Returns calls, failures and slow calls of the window.
+  -- Returns calls and failures of the window.
   function breaker.window_totals()
-    local sums = { 0, 0, 0 }
+    local sums = { 0, 0 }
     for i = 0, TENTHS - 1 do
-      local number, calls, failures, slow =
-        string.match(breaker['b' .. i] or '', '^(%d+) (%d+) (%d+) (%d+)$')
+      local number, calls, failures = string.match(breaker['b' .. i] or '', '^(%d+) (%d+) (%d+)$')
       if number and tonumber(number) > tenth - TENTHS and tonumber(number) <= tenth then
-        sums[1], sums[2], sums[3] = sums[1] + calls, sums[2] + failures, sums[3] + slow
+        sums[1], sums[2] = sums[1] + calls, sums[2] + failures
       end
     end
     return sums
   end
 
-  function breaker.add_calls(calls, failures, slow)
+  function breaker.add_calls(calls, failures)
     local field = 'b' .. tenth % TENTHS
-    local number, a, b, c = string.match(breaker[field] or '', '^(%d+) (%d+) (%d+) (%d+)$')
-    if tonumber(number or -1) ~= tenth then a, b, c = 0, 0, 0 end
-    breaker[field] = string.format('%d %d %d %d', tenth, a + calls, b + failures, c + slow)
+    local number, a, b = string.match(breaker[field] or '', '^(%d+) (%d+) (%d+)$')
+    if tonumber(number or -1) ~= tenth then a, b = 0, 0 end
+    breaker[field] = string.format('%d %d %d', tenth, a + calls, b + failures)
     breaker.set_fields(field, breaker[field])
   end
 

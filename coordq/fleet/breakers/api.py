@@ -34,7 +34,6 @@ class AsyncGuard:
         self._breakers = breakers
         self._options = options
         self._token = ""
-        self._began_s = 0.0
 
     async def __aenter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen, BulkheadFull."""
@@ -48,7 +47,6 @@ class AsyncGuard:
             if options.concurrency:
                 bulkhead.release()
             raise
-        self._began_s = monotonic()
 
     async def __aexit__(
         self,
@@ -60,8 +58,7 @@ class AsyncGuard:
         options = self._options
         if options.concurrency:
             self._breakers.bulkhead(options.subject).release()
-        took_s = monotonic() - self._began_s
-        await self._breakers.end_call(options.subject, options.failed(kind), took_s, self._token)
+        await self._breakers.end_call(options.subject, options.failed(kind), self._token)
 
 
 class AsyncBreakersAPI(AsyncAPIBase):
@@ -167,9 +164,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
         """Gives a breaker its own thresholds. What is left out has the default.
 
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
-        calls and the share `failure_rate` (0.5) have failed, or the share `slow_rate` (0.8) took
-        longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
-        calls. Raises InvalidInput (invalid-breaker, invalid-name).
+        calls and the share `failure_rate` (0.5) have failed. After `recovery` (30 s) it tries
+        `probes` (3) calls. Raises InvalidInput (invalid-breaker, invalid-name).
         """
         return await self._set_thresholds(subject, thresholds)
 
@@ -240,7 +236,6 @@ class AsyncBreakersAPI(AsyncAPIBase):
         self,
         subject: str,
         failed: bool | None,  # noqa: FBT001
-        took_s: float,
         token: str,
     ) -> None:
         """Counts a call that has ended. failed: None if that says nothing about the subject."""
@@ -248,12 +243,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
         with self.cache.lock:
             now = False
             if failed is not None:
-                now = state.count_call(failed=failed, took_s=took_s, now_s=monotonic())
+                now = state.count_call(failed=failed, now_s=monotonic())
             if not (now or token):
                 return
-            outcome = "none" if failed is None else "good"
-            if failed or (failed is not None and state.is_slow(took_s)):
-                outcome = "bad"
+            outcome = "none" if failed is None else "bad" if failed else "good"
             report = state.take_report(token, outcome if token else "none")
         await self._report(state, report)
 

@@ -26,8 +26,6 @@ class CallReport:
 
     calls: int = 0
     failures: int = 0
-    slow: int = 0
-    """Slow calls, failed or not."""
     rejected: int = 0
     """Calls that were not allowed."""
     token: str = ""
@@ -77,11 +75,9 @@ class BreakerView:
     calls: int
     """Calls in the window."""
     failures: int
-    slow: int
     total_calls: int
     """Calls since its first one."""
     total_failures: int
-    total_slow: int
     rejected: int
     probes_succeeded: int
     """Successful probes of a half-open breaker."""
@@ -104,11 +100,10 @@ class BreakerView:
             "wait_ms": self.wait_ms,
             "since_ms": self.since_ms,
             "opened": self.opened,
-            "window": {"calls": self.calls, "failures": self.failures, "slow": self.slow},
+            "window": {"calls": self.calls, "failures": self.failures},
             "total": {
                 "calls": self.total_calls,
                 "failures": self.total_failures,
-                "slow": self.total_slow,
                 "rejected": self.rejected,
             },
             "probes_succeeded": self.probes_succeeded,
@@ -131,7 +126,7 @@ def record_calls(
     A report that is repeated after a lost reply counts once, and gets the same probe.
     """
     counts = report or CallReport()
-    for field in ("calls", "failures", "slow", "rejected"):
+    for field in ("calls", "failures", "rejected"):
         amount = getattr(counts, field)
         if not is_whole(amount, 0, AMOUNT_MAX):
             raise InvalidInput(
@@ -142,7 +137,6 @@ def record_calls(
         new_id(),
         counts.calls,
         counts.failures,
-        counts.slow,
         counts.rejected,
         counts.token,
         counts.outcome,
@@ -193,8 +187,8 @@ def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
 
 def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:
     wait_ms, since, opened, window, totals, good, tried, own, thresholds, who, why = rest
-    calls, failures, slow = (count_or_zero(each) for each in window)
-    all_calls, all_failures, all_slow, refused = (count_or_zero(each) for each in totals)
+    calls, failures = (count_or_zero(each) for each in window)
+    all_calls, all_failures, refused = (count_or_zero(each) for each in totals)
     return BreakerView(
         subject=subject.decode(errors="replace"),
         known=known == 1,
@@ -205,10 +199,8 @@ def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -
         opened=count_or_zero(opened),
         calls=calls,
         failures=failures,
-        slow=slow,
         total_calls=all_calls,
         total_failures=all_failures,
-        total_slow=all_slow,
         rejected=refused,
         probes_succeeded=count_or_zero(good),
         probes_running=tried,

@@ -105,7 +105,6 @@ class LocalBreakerState:
         self.pending = CallReport(
             pending.calls + report.calls,
             pending.failures + report.failures,
-            pending.slow + report.slow,
             pending.rejected + report.rejected,
         )
         self.redis_retry_s = now_s + RETRY_REDIS_S
@@ -122,26 +121,19 @@ class LocalBreakerState:
             raise self.reject(self.check_again_s - now_s)
         self.reply = None
 
-    def count_call(self, *, failed: bool, took_s: float, now_s: float) -> bool:
+    def count_call(self, *, failed: bool, now_s: float) -> bool:
         """Count a call that has ended; returns whether to report now."""
-        slow = self.is_slow(took_s)
         pending = self.pending
         self.pending = replace(
             pending,
             calls=min(pending.calls + 1, AMOUNT_MAX),
             failures=min(pending.failures + failed, AMOUNT_MAX),
-            slow=min(pending.slow + slow, AMOUNT_MAX),
         )
         self.pending_since_s = min(self.pending_since_s, now_s)
         if now_s < self.redis_retry_s:
             return False
         late = now_s - self.pending_since_s >= BATCH_S or self.pending.calls >= BATCH_MAX
-        return failed or slow or late
-
-    def is_slow(self, took_s: float) -> bool:
-        """Whether a call counts as slow."""
-        slow_s = self.reply.thresholds.slow if self.reply is not None else 0.0
-        return bool(slow_s) and took_s > slow_s
+        return failed or late
 
     def take_report(self, token: str = "", outcome: str = "none") -> CallReport:
         """The report to send now; the counts start again."""

@@ -16,8 +16,6 @@ _BOUNDS: Final[dict[str, tuple[float, float]]] = {
     "failures": (1, 1_000_000),
     "failure_rate": (0, 1),
     "min_calls": (1, 1_000_000),
-    "slow": (0, 3600),
-    "slow_rate": (0.01, 1),
     "window": (1, 3600),
     "recovery": (0.1, 86_400),
     "probes": (1, 100),
@@ -27,7 +25,7 @@ _WHOLE: Final = ("failures", "min_calls", "probes")
 
 @dataclass(frozen=True, slots=True)
 class Thresholds(JSONFields):
-    """A breaker opens when `failures` and `failure_rate` are both reached, or `slow_rate` is."""
+    """A breaker opens when `failures` and `failure_rate` are both reached."""
 
     failures: int = 5
     """Failed calls in the window."""
@@ -35,10 +33,6 @@ class Thresholds(JSONFields):
     """The share of failed calls in the window; 0: only their number counts."""
     min_calls: int = 5
     """With fewer calls in the window the breaker does not open."""
-    slow: float = 0.0
-    """Calls that take longer are slow, in seconds; 0: none are."""
-    slow_rate: float = 0.8
-    """The share of slow calls in the window that opens the breaker."""
     window: float = 60.0
     """Length of the window in seconds; it slides by tenths."""
     recovery: float = 30.0
@@ -63,8 +57,6 @@ class Thresholds(JSONFields):
             self.failures,
             self.failure_rate,
             self.min_calls,
-            self.slow * 1000,
-            self.slow_rate,
             round(self.window * 1000),
             round(self.recovery * 1000),
             self.probes,
@@ -74,11 +66,9 @@ class Thresholds(JSONFields):
     def describe(self) -> str:
         """A description: `5 failures and 50% of 5 calls in 1m; 30s open, 3 probes`."""
         share = f" and {self.failure_rate:.0%} of" if self.failure_rate else " of at least"
-        times = (self.window, self.recovery, self.slow)
-        window, recovery, limit = (format_duration(seconds * 1000) for seconds in times)
-        slow = f", or {self.slow_rate:.0%} slower than {limit}" if self.slow else ""
+        window, recovery = (format_duration(s * 1000) for s in (self.window, self.recovery))
         return (
-            f"{self.failures} failures{share} {self.min_calls} calls in {window}{slow}; "
+            f"{self.failures} failures{share} {self.min_calls} calls in {window}; "
             f"{recovery} open, {self.probes} probes"
         )
 
@@ -100,13 +90,11 @@ def make_thresholds(**given: Any) -> Thresholds:
 def read_thresholds(text: bytes) -> Thresholds:
     """Parse the text of Redis; the defaults when coordq did not write it."""
     try:
-        failures, rate, least, slow, slow_rate, window, recovery, probes = map(float, text.split())
+        failures, rate, least, window, recovery, probes = map(float, text.split())
         return Thresholds(
             failures=int(failures),
             failure_rate=rate,
             min_calls=int(least),
-            slow=slow / 1000,
-            slow_rate=slow_rate,
             window=window / 1000,
             recovery=recovery / 1000,
             probes=int(probes),

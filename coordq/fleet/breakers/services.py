@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments
 from coordq.fleet.breakers.api import AsyncBreakersAPI
@@ -58,12 +57,11 @@ class BreakerReporter:
         news = None
         if self._breakers.needs_refresh(subject):
             news = self._reports.start(self._breakers.refresh(subject))
-        began_s, outcome = monotonic(), None
+        outcome = None
         try:
             outcome = await self._executor.run(claim)
         finally:
-            failed, took_s = counts_as_failure(outcome), monotonic() - began_s
-            self._reports.start(self._report(subject, news, failed, took_s))
+            self._reports.start(self._report(subject, news, counts_as_failure(outcome)))
         return outcome
 
     def cancel(self, member: str, reason: Any, /) -> Any:
@@ -84,10 +82,9 @@ class BreakerReporter:
         subject: str,
         news: asyncio.Task[str] | None,
         has_failed: bool | None,  # noqa: FBT001 - as `end_call` takes it
-        took_s: float,
     ) -> None:
         token = "" if news is None else await news
-        await self._breakers.end_call(subject, has_failed, took_s, token)
+        await self._breakers.end_call(subject, has_failed, token)
 
 
 def counts_as_failure(outcome: TaskOutcome | None) -> bool | None:

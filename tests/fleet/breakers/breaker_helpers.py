@@ -30,10 +30,10 @@ def read_breaker(shard: ShardClient, subject: str = "api") -> BreakerView:
 
 
 def report_calls(
-    shard: ShardClient, good: int = 0, bad: int = 0, *, slow: int = 0, subject: str = "api"
+    shard: ShardClient, good: int = 0, bad: int = 0, *, subject: str = "api"
 ) -> BreakerReply:
     """Report calls."""
-    report = CallReport(calls=good + bad, failures=bad, slow=slow)
+    report = CallReport(calls=good + bad, failures=bad)
     reply: BreakerReply = shard.run(calls.record_calls(subject, report))
     return reply
 

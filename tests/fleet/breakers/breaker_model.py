@@ -21,21 +21,17 @@ class Model:
     reopens: int = 0
     good: int = 0
     tokens: set[str] = field(default_factory=set)
-    ended: deque[tuple[int, int, int, int]] = field(default_factory=deque)
-    """(when, calls, failures, slow)."""
+    ended: deque[tuple[int, int, int]] = field(default_factory=deque)
+    """(when, calls, failures)."""
 
     def recovery(self) -> int:
         """How long it stays open, in tenths of the window."""
         return round(self.thresholds.recovery * 10 / self.thresholds.window)
 
-    def window(self) -> tuple[int, int, int]:
-        """Calls, failures and slow calls of the last ten tenths."""
+    def window(self) -> tuple[int, int]:
+        """Calls and failures of the last ten tenths."""
         young = [each for each in self.ended if each[0] > self.now - 10]
-        return (
-            sum(each[1] for each in young),
-            sum(each[2] for each in young),
-            sum(each[3] for each in young),
-        )
+        return (sum(each[1] for each in young), sum(each[2] for each in young))
 
     def become(self, state: str) -> None:
         """Change the state, and reset the counts."""
@@ -46,20 +42,19 @@ class Model:
             self.opened += 1
             self.reopens = self.now + self.recovery()
 
-    def report(self, good: int, bad: int, slow: int) -> None:
+    def report(self, good: int, bad: int) -> None:
         """Count calls that have ended."""
-        self.ended.append((self.now, good + bad, bad, slow))
-        if bad + slow:
+        self.ended.append((self.now, good + bad, bad))
+        if bad:
             self.judge()
 
     def judge(self) -> None:
         """Open the breaker if a threshold is reached."""
-        calls, failures, slow = self.window()
+        calls, failures = self.window()
         at = self.thresholds
         if self.forced or self.state != "closed" or calls < at.min_calls:
             return
-        many = failures >= at.failures and failures >= at.failure_rate * calls
-        if many or (at.slow and slow and slow >= at.slow_rate * calls):
+        if failures >= at.failures and failures >= at.failure_rate * calls:
             self.become("open")
 
     def ask(self) -> bool:
@@ -79,7 +74,7 @@ class Model:
     def end(self, token: str, outcome: str) -> None:
         """End a probe."""
         if outcome != "none":
-            self.ended.append((self.now, 1, int(outcome == "bad"), 0))
+            self.ended.append((self.now, 1, int(outcome == "bad")))
         known = token in self.tokens
         self.tokens.discard(token)
         if known and self.state == "half-open" and not self.forced:

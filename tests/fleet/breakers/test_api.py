@@ -115,14 +115,6 @@ def test_ignored_errors_do_not_count(client: Client) -> None:
     assert client.breakers.list() == ()
 
 
-def test_slow_calls_open_the_breaker(client: Client) -> None:
-    """A client learns the threshold from its first reply."""
-    client.breakers.set("api", slow=1e-9, min_calls=3)
-
-    assert [refused(client) for _ in range(5)] == [False, False, False, True, True]
-    assert "3 of 3 calls took over" in client.breakers.get("api").reason
-
-
 def test_successes_are_reported_in_batches(client: Client) -> None:
     """A closed breaker costs next to nothing."""
     for _ in range(50):

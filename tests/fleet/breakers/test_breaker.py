@@ -102,30 +102,25 @@ def test_a_lost_probe_is_given_up(shard: ShardClient) -> None:
 @pytest.mark.parametrize(
     ("thresholds", "ended", "state"),
     [
-        ({}, (0, 5, 0), "open"),
-        ({}, (6, 5, 0), "closed"),
-        ({}, (5, 5, 0), "open"),
-        ({"failure_rate": 0}, (600, 5, 0), "open"),
-        ({"failure_rate": 0}, (600, 4, 0), "closed"),
-        ({"min_calls": 20}, (0, 19, 0), "closed"),
-        ({"min_calls": 20}, (10, 10, 0), "open"),
-        ({"failures": 1, "min_calls": 1}, (0, 1, 0), "open"),
-        ({"failures": 1, "min_calls": 1}, (1, 0, 0), "closed"),
-        ({"slow": 1}, (10, 0, 8), "open"),
-        ({"slow": 1}, (10, 0, 7), "closed"),
-        ({"slow": 1}, (4, 0, 4), "closed"),
-        ({}, (10, 0, 10), "closed"),
-        ({"slow": 1, "slow_rate": 0.1}, (10, 0, 1), "open"),
+        ({}, (0, 5), "open"),
+        ({}, (6, 5), "closed"),
+        ({}, (5, 5), "open"),
+        ({"failure_rate": 0}, (600, 5), "open"),
+        ({"failure_rate": 0}, (600, 4), "closed"),
+        ({"min_calls": 20}, (0, 19), "closed"),
+        ({"min_calls": 20}, (10, 10), "open"),
+        ({"failures": 1, "min_calls": 1}, (0, 1), "open"),
+        ({"failures": 1, "min_calls": 1}, (1, 0), "closed"),
     ],
 )
 def test_thresholds_decide(
-    shard: ShardClient, thresholds: dict[str, Any], ended: tuple[int, int, int], state: str
+    shard: ShardClient, thresholds: dict[str, Any], ended: tuple[int, int], state: str
 ) -> None:
     """Five of ten thousand are no reason to open, and two of two neither."""
-    good, bad, slow = ended
+    good, bad = ended
     shard.run(calls.set_thresholds("api", make_thresholds(**thresholds)))
 
-    assert report_calls(shard, good, bad, slow=slow).state == state
+    assert report_calls(shard, good, bad).state == state
 
 
 def test_old_calls_do_not_count(shard: ShardClient) -> None:
@@ -221,10 +216,10 @@ def test_setting_the_same_state_twice_is_one_event(shard: ShardClient) -> None:
 def test_thresholds_are_stored_and_reset(shard: ShardClient) -> None:
     """Calls from before do not count."""
     report_calls(shard, bad=4)
-    assert shard.run(calls.set_thresholds("api", Thresholds(failures=2, window=120, slow=0.25)))
+    assert shard.run(calls.set_thresholds("api", Thresholds(failures=2, window=120, recovery=0.25)))
 
     assert (
-        read_breaker(shard).thresholds.slow,
+        read_breaker(shard).thresholds.recovery,
         read_breaker(shard).has_own_thresholds,
         read_breaker(shard).calls,
     ) == (
@@ -252,11 +247,11 @@ def test_defaults_are_the_same_in_lua_and_python() -> None:
 
 def test_thresholds_are_read_as_they_were_written() -> None:
     """Invalid text gives the defaults."""
-    options = {"failures": 7, "failure_rate": 0.1, "min_calls": 3, "slow": 0.05}
-    made = make_thresholds(**options, slow_rate=0.99, window=2.5, recovery=0.1, probes=2)
+    options = {"failures": 7, "failure_rate": 0.1, "min_calls": 3}
+    made = make_thresholds(**options, window=2.5, recovery=0.1, probes=2)
 
     assert read_thresholds(made.to_text().encode()) == made
-    for junk in (b"", b"a b", b"1 2 3", b"0 0 0 0 0 0 0 0", b"nan 1 1 1 1 1 1 1", b"\xff"):
+    for junk in (b"", b"a b", b"1 2 3", b"0 0 0 0 0 0", b"nan 1 1 1 1 1", b"\xff"):
         assert read_thresholds(junk) == Thresholds()
 
 
@@ -347,9 +342,6 @@ def test_many_breakers_are_read_in_one_call(engine: Engine) -> None:
         {"failure_rate": "half"},
         {"failure_rate": float("nan")},
         {"min_calls": 0},
-        {"slow": -1},
-        {"slow": 1e9},
-        {"slow_rate": 0},
         {"window": 0.5},
         {"window": None},
         {"recovery": 0},

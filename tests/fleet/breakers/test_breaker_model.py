@@ -44,16 +44,13 @@ class BreakerMachine(RuleBasedStateMachine):
         failures=st.integers(1, 6),
         failure_rate=st.sampled_from([0, 0.25, 0.5, 1]),
         min_calls=st.integers(1, 8),
-        slow=st.booleans(),
         probes=st.integers(1, 3),
         recovery_tenths=st.integers(1, 12),
     )
-    def begin(self, *, slow: bool, recovery_tenths: int, **given: Any) -> None:
+    def begin(self, *, recovery_tenths: int, **given: Any) -> None:
         window = still_window(self.shard)
         thresholds = Thresholds(
             **given,
-            slow=float(slow),
-            slow_rate=0.5,
             window=window,
             recovery=recovery_tenths * window / 10,
         )
@@ -63,12 +60,11 @@ class BreakerMachine(RuleBasedStateMachine):
         self.model = Model(thresholds)
         self.tokens: list[str] = []
 
-    @rule(good=FEW, bad=FEW, slow=FEW)
-    def report(self, good: int, bad: int, slow: int) -> None:
-        slow = min(slow, good + bad)
-        report_calls(self.shard, good, bad, slow=slow)
+    @rule(good=FEW, bad=FEW)
+    def report(self, good: int, bad: int) -> None:
+        report_calls(self.shard, good, bad)
         if good + bad:
-            self.model.report(good, bad, slow)
+            self.model.report(good, bad)
 
     @rule()
     def ask(self) -> None:
@@ -121,7 +117,7 @@ class BreakerMachine(RuleBasedStateMachine):
         view, model = read_breaker(self.shard), self.model
         assert (view.state, view.forced) == (model.state, model.forced)
         assert (view.opened, view.probes_succeeded) == (model.opened, model.good)
-        assert (view.calls, view.failures, view.slow) == model.window()
+        assert (view.calls, view.failures) == model.window()
         assert view.probes_running == len(model.tokens)
 
 

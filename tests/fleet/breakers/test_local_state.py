@@ -9,7 +9,7 @@ from coordq.fleet.breakers.calls import BreakerReply, CallReport
 from coordq.fleet.breakers.local_state import BATCH_S, RETRY_REDIS_S, TRUST_S, LocalBreakerState
 from coordq.fleet.breakers.model import Thresholds
 
-CLOSED = BreakerReply("closed", "", 0, True, "", Thresholds(slow=1))  # noqa: FBT003 - a reply
+CLOSED = BreakerReply("closed", "", 0, True, "", Thresholds())  # noqa: FBT003 - a reply
 OPEN = BreakerReply("open", "", 30_000, False, "", Thresholds())  # noqa: FBT003 - a reply
 PROBE = BreakerReply("half-open", "", 0, True, "t1", Thresholds())  # noqa: FBT003 - a reply
 NO_PROBE = BreakerReply("half-open", "", 1000, False, "", Thresholds())  # noqa: FBT003 - a reply
@@ -57,14 +57,13 @@ def test_failures_are_reported_at_once_and_successes_in_batches() -> None:
     state = LocalBreakerState("api")
     state.update(CLOSED, 0)
 
-    assert not state.count_call(failed=False, took_s=0.1, now_s=1)
-    assert state.count_call(failed=False, took_s=2, now_s=1), "it was slow"
-    assert state.take_report() == CallReport(calls=2, slow=1)
-    assert not state.count_call(failed=False, took_s=0, now_s=2)
-    assert state.count_call(failed=False, took_s=0, now_s=2 + BATCH_S)
-    assert state.count_call(failed=True, took_s=0, now_s=2)
+    assert not state.count_call(failed=False, now_s=1)
+    assert state.take_report() == CallReport(calls=1)
+    assert not state.count_call(failed=False, now_s=2)
+    assert state.count_call(failed=False, now_s=2 + BATCH_S)
+    assert state.count_call(failed=True, now_s=2)
     state.take_report()
-    told = [state.count_call(failed=False, took_s=0, now_s=3) for _ in range(100)]
+    told = [state.count_call(failed=False, now_s=3) for _ in range(100)]
     assert told == [False] * 99 + [True]
 
 
@@ -82,5 +81,5 @@ def test_without_redis_an_open_breaker_stays_open_until_probes_are_due() -> None
     assert state.should_ask_redis(31)
     state.admit_without_redis(31)
     assert not state.should_ask_redis(31)
-    assert not state.count_call(failed=True, took_s=0, now_s=1 + RETRY_REDIS_S - 0.1)
+    assert not state.count_call(failed=True, now_s=1 + RETRY_REDIS_S - 0.1)
     assert state.take_report() == CallReport(calls=2, failures=2, rejected=2)

@@ -28,7 +28,6 @@ _COLUMNS: Final = (
     Column("State"),
     Column("Calls", right=True, drop=1),
     Column("Failed", right=True),
-    Column("Slow", right=True, drop=4),
     Column("Refused", right=True, drop=2),
     Column("Opened", right=True, drop=3),
     Column("Reason", truncate=True),
@@ -56,7 +55,7 @@ def breaker_list(cli: GlobalOptions) -> None:
 
 def _rows(views: Iterable[BreakerView]) -> Iterable[Row]:
     for view in views:
-        counts = (view.calls, view.failures, view.slow, view.rejected, view.opened)
+        counts = (view.calls, view.failures, view.rejected, view.opened)
         yield view.subject, _state(view), *map(format_number, counts), one_line(view.reason)
 
 
@@ -77,10 +76,10 @@ def _fields(view: BreakerView) -> Fields:
         )
     if view.since_ms:
         fields += [("since", format_time(view.since_ms)), ("reason", one_line(view.reason))]
-    total = _calls(view.total_calls, view.total_failures, view.total_slow)
+    total = _calls(view.total_calls, view.total_failures)
     return [
         *fields,
-        ("recent calls", _calls(view.calls, view.failures, view.slow)),
+        ("recent calls", _calls(view.calls, view.failures)),
         ("all calls", f"{total}, {format_number(view.rejected)} refused"),
         ("opened", f"{format_number(view.opened)} times"),
         (
@@ -90,8 +89,8 @@ def _fields(view: BreakerView) -> Fields:
     ]
 
 
-def _calls(calls: int, failures: int, slow: int) -> str:
-    return f"{format_number(calls)}, {format_number(failures)} failed, {format_number(slow)} slow"
+def _calls(calls: int, failures: int) -> str:
+    return f"{format_number(calls)}, {format_number(failures)} failed"
 
 
 def _state(view: BreakerView) -> Cell:
