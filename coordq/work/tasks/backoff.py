@@ -3,7 +3,6 @@
 Each policy has a longest delay for the attempt that just failed (1, 2, 3, ...):
 
     exponential   base * factor ** (attempt - 1), at most max
-    linear        base + step * (attempt - 1), at most max
     fixed         base
     steps         the listed delays; the last one repeats
 
@@ -28,7 +27,7 @@ from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
 Jitter = Literal["full", "equal", "none"]
-Kind = Literal["exponential", "linear", "fixed", "steps"]
+Kind = Literal["exponential", "fixed", "steps"]
 Seconds = float | timedelta
 
 DELAY_MAX_S: Final = 366 * 86_400.0
@@ -37,7 +36,6 @@ STEPS_MAX: Final = 50
 
 _USES: Final[dict[Kind, tuple[str, ...]]] = {
     "exponential": ("base", "factor", "max"),
-    "linear": ("base", "step", "max"),
     "fixed": ("base",),
     "steps": (),
 }
@@ -66,9 +64,9 @@ def _write_ms(seconds: float) -> str:
 class Backoff:
     """A retry policy. `Backoff()` is exponential: about 1, 2, 4, ... up to 600 s, equal jitter.
 
-    `base`, `step`, `max` and `delays` are seconds (or timedeltas). Only linear uses `step`, only
-    exponential `factor`, only steps `delays`. Raises InvalidOption for values that are not finite,
-    negative, above a year, or do not belong together.
+    `base`, `max` and `delays` are seconds (or timedeltas). Only exponential uses `factor` and
+    `max`, only steps `delays`. Raises InvalidOption for values that are not finite, negative, above
+    a year, or do not belong together.
     """
 
     base: float = 1.0
@@ -76,11 +74,10 @@ class Backoff:
     max: float = 600.0
     jitter: Jitter = "equal"
     kind: Kind = "exponential"
-    step: float = 0.0
     delays: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("base", "max", "step"):
+        for name in ("base", "max"):
             object.__setattr__(self, name, _seconds(name, getattr(self, name)))
         delays = tuple(_seconds("delays", delay) for delay in self.delays)
         object.__setattr__(self, "delays", delays)
@@ -91,7 +88,7 @@ class Backoff:
 
     def _reset_unused(self) -> None:
         """Reset the fields that this kind does not use, so that equal policies are equal values."""
-        unused: dict[str, float] = {"factor": 2.0, "step": 0.0, "max": 600.0, "base": 1.0}
+        unused: dict[str, float] = {"factor": 2.0, "max": 600.0, "base": 1.0}
         for name in _USES[self.kind]:
             del unused[name]
         for name, value in unused.items():
@@ -136,19 +133,6 @@ class Backoff:
         return cls(_seconds("base", base), factor, _seconds("max", max), jitter)
 
     @classmethod
-    def linear(
-        cls,
-        base: Seconds = 1.0,
-        *,
-        step: Seconds = 1.0,
-        max: Seconds = 600.0,  # noqa: A002 - as in exponential
-        jitter: Jitter = "equal",
-    ) -> Backoff:
-        """Each delay is `step` seconds longer than the one before, from `base` up to `max`."""
-        ceiling = _seconds("max", max)
-        return cls(_seconds("base", base), 2.0, ceiling, jitter, "linear", _seconds("step", step))
-
-    @classmethod
     def fixed(cls, delay: Seconds, *, jitter: Jitter = "none") -> Backoff:
         """Every delay is `delay` seconds."""
         return cls(_seconds("delay", delay), jitter=jitter, kind="fixed")
@@ -166,8 +150,6 @@ class Backoff:
             return self.delays[min(failures, len(self.delays) - 1)]
         if self.kind == "fixed":
             return self.base
-        if self.kind == "linear":
-            return min(self.base + self.step * failures, self.max)
         return self._exponential_ceiling(failures)
 
     def _exponential_ceiling(self, failures: int) -> float:
@@ -195,8 +177,6 @@ class Backoff:
             return f"s:{','.join(map(_write_ms, self.delays))}:{jitter}"
         if self.kind == "fixed":
             return f"c:{_write_ms(self.base)}:{jitter}"
-        if self.kind == "linear":
-            return f"l:{_write_ms(self.base)}:{_write_ms(self.step)}:{_write_ms(self.max)}:{jitter}"
         factor = repr(self.factor).removesuffix(".0")
         return f"e:{_write_ms(self.base)}:{factor}:{_write_ms(self.max)}:{jitter}"
 
@@ -227,13 +207,6 @@ def _decode(text: str) -> Backoff:
             if not math.isfinite(growth):
                 raise ValueError(factor)
             return Backoff(_read_ms(base), growth, _read_ms(longest), _JITTER_OF[jitter])
-        case ["l", base, step, longest, jitter]:
-            return Backoff.linear(
-                _read_ms(base),
-                step=_read_ms(step),
-                max=_read_ms(longest),
-                jitter=_JITTER_OF[jitter],
-            )
         case ["c", delay, jitter]:
             return Backoff.fixed(_read_ms(delay), jitter=_JITTER_OF[jitter])
         case ["s", delays, jitter]:

@@ -21,7 +21,6 @@ policies = st.one_of(
     st.builds(
         Backoff.exponential, delays, factor=st.floats(1, FACTOR_MAX), max=delays, jitter=jitters
     ),
-    st.builds(Backoff.linear, delays, step=delays, max=delays, jitter=jitters),
     st.builds(Backoff.fixed, delays, jitter=jitters),
     st.builds(Backoff.steps, st.lists(delays, min_size=1, max_size=50), jitter=jitters),
 )
@@ -32,13 +31,6 @@ def test_exponential_doubles_up_to_its_maximum() -> None:
     backoff = Backoff.exponential(1, max=10, jitter="none")
 
     assert [backoff.delay(attempt) for attempt in range(1, 7)] == [1, 2, 4, 8, 10, 10]
-
-
-def test_linear_adds_a_step_each_time() -> None:
-    """Services with a quota that refills evenly need it."""
-    backoff = Backoff.linear(1, step=2, max=6, jitter="none")
-
-    assert [backoff.delay(attempt) for attempt in range(1, 5)] == [1, 3, 5, 6]
 
 
 def test_fixed_is_the_same_every_time() -> None:
