@@ -71,8 +71,6 @@ class LimitsConfig(Table):
     """A child process is replaced after this many tasks."""
     drain_timeout: Annotated[float, duration(0, DAY_S)] = 30.0
     """How long a worker that was asked to stop waits for running tasks."""
-    nice: Annotated[int, whole(0, 19)] = 0
-    """Scheduling priority, as of the command `nice`."""
 
 
 class StallConfig(Table):

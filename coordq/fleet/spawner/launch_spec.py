@@ -68,7 +68,6 @@ class LaunchSpec:
     """How it scales by itself; None if it does not."""
     queues: tuple[str, ...] = ()
     processes: int = 1
-    nice: int = 0
 
 
 def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
@@ -110,7 +109,6 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         scaling_rule=_scaling_rule(group),
         queues=tuple(queue for queue, _ in group.queues),
         processes=group.processes,
-        nice=group.limits.nice,
     )
 
 

@@ -90,14 +90,7 @@ class ManagedProcess:
         managed = cls(spec, number, process)
         managed._lifeline = lifeline
         managed._log_relay = LogRelay(reading, mark=f"{spec.group}.{number}", form=form)
-        managed._set_priority()
         return managed
-
-    def _set_priority(self) -> None:
-        """Set its `nice` value at once, while it has one thread; later ones inherit it."""
-        if self._spec.nice:
-            with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, self.pid, self._spec.nice)
 
     @property
     def pid(self) -> int:

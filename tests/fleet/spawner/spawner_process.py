@@ -26,7 +26,6 @@ MORE = """
         return {
             "level": os.environ.get("LEVEL"),
             "secret": os.environ.get("COORDQ_WORKER_ZONE"),
-            "nice": os.nice(0),
             "folder": os.getcwd(),
         }
 

@@ -58,7 +58,7 @@ def test_all_keys_are_read() -> None:
         start_timeout = "1m30s"
         labels = { gpu = "yes" }
         environment = { LEVEL = "debug" }
-        limits = { max_rss = 512.5, max_tasks_per_child = 1000, drain_timeout = "1m", nice = 5 }
+        limits = { max_rss = 512.5, max_tasks_per_child = 1000, drain_timeout = "1m" }
         stall = { after = "5s", policy = "kill" }
         restart = { max_restarts = 3, window = "1m", initial_delay = "100ms", max_delay = "5s" }
         autoscale = { scale_up_age = "2s", utilisation = 0.5, cooldown = "1m" }
@@ -81,7 +81,7 @@ def test_all_keys_are_read() -> None:
     assert mail.queues == (("urgent", 3), ("mail", 1))
     assert (mail.autoscales, mail.min_workers, mail.max) == (True, 0, 8)
     assert (mail.heartbeat_interval, mail.lease, mail.start_timeout) == (0.5, 2, 90)
-    assert (mail.limits.max_rss, mail.limits.drain_timeout, mail.limits.nice) == (512.5, 60, 5)
+    assert (mail.limits.max_rss, mail.limits.drain_timeout) == (512.5, 60)
     assert (mail.stall.policy, mail.restart.initial_delay) == ("kill", 0.1)
     assert (mail.autoscale.scale_up_age, mail.autoscale.utilisation) == (2, 0.5)
     assert (rest.queues, rest.min_workers) == ((("default", 1),), 0)
@@ -154,7 +154,6 @@ MISTAKES = {
     WEB + "processes = 0": "[groups.web] processes = 0: write a whole number from 1 to 256",
     WEB + "max = 0": "[groups.web] max = 0: write a whole number from 1 to 256",
     WEB + "limits = { max_rss = nan }": "[groups.web.limits] max_rss = nan: write a number from 0",
-    WEB + "limits = { nice = -5 }": "[groups.web.limits] nice = -5: write a whole number from 0",
     WEB + "max = 2\nautoscale = { utilisation = 70 }": "[groups.web.autoscale] utilisation = 70: "
     "write a number from 0.05 to 1",
     # times, queues, words, names

@@ -29,7 +29,7 @@ labels = { gpu = "yes", room = "a=b" }
 heartbeat_interval = "500ms"
 lease = "2s"
 environment = { LEVEL = "debug" }
-limits = { max_rss = 512.5, max_tasks_per_child = 1000000, drain_timeout = "1m", nice = 5 }
+limits = { max_rss = 512.5, max_tasks_per_child = 1000000, drain_timeout = "1m" }
 stall = { after = "5s", policy = "kill" }
 restart = { max_restarts = 3, window = "1m", initial_delay = "100ms", max_delay = "5s" }
 autoscale = { scale_up_age = "2s", utilisation = 0.5, cooldown = "1m" }
@@ -86,7 +86,7 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
         "log_level": "warning",
         "spawner_fds": (5, 6),
     }
-    assert (mail.size, mail.nice, mail.drain_s, mail.queues) == (0, 5, 60, ("urgent", "mail"))
+    assert (mail.size, mail.drain_s, mail.queues) == (0, 60, ("urgent", "mail"))
     assert mail.scaling_rule is not None
     assert (
         mail.scaling_rule.min_workers,

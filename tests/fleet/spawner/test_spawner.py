@@ -43,13 +43,13 @@ def test_workers_run_with_the_settings_of_their_group(
 ) -> None:
     """Options of the spawner itself do not apply to its workers."""
     monkeypatch.setenv("COORDQ_WORKER_ZONE", "the spawner's")
-    spawner = new_spawner(f'name = "shop"\n{GROUP}environment.LEVEL = "high"\nlimits.nice = 7\n')
+    spawner = new_spawner(f'name = "shop"\n{GROUP}environment.LEVEL = "high"\n')
     spawner.wait_until_serving()
     about = client.tasks.enqueue("about").result(timeout=60)
     (view,) = client.workers.list()
     status = spawner.status()
 
-    assert about == {"level": "high", "secret": None, "nice": 7, "folder": str(tmp_path)}
+    assert about == {"level": "high", "secret": None, "folder": str(tmp_path)}
     assert view.name.startswith(f"shop.web.1.{spawner.workers()[0]}-")
     assert (status["name"], status["state"]) == ("shop", "running")
     wait_until(lambda: spawner.group()["state"] == "running")
