@@ -82,19 +82,13 @@ def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
     for name in given:
         if name not in _CHECKS:
             known = ", ".join(sorted(_CHECKS))
-            raise InvalidInput(
-                f"agent {agent!r} has no {name!r}; there are: {known}.",
-                code="invalid-agent",
-                field=name,
-            )
+            raise _invalid(name, f"agent {agent!r} has no {name!r}; there are: {known}.")
     facts: dict[str, Any] = {
         name: _CHECKS[name](agent, name, value) for name, value in given.items()
     }
     stand_ins: Collection[str] = facts.get("stand_ins", ())
     if agent in stand_ins:
-        raise InvalidInput(
-            f"agent {agent!r} cannot stand in for itself.", code="invalid-agent", field="stand_ins"
-        )
+        raise _invalid("stand_ins", f"agent {agent!r} cannot stand in for itself.")
     if "ttl" in facts:
         facts["ttl_ms"] = facts.pop("ttl")
     return facts
@@ -107,11 +101,10 @@ def overrides_text(agent: str, before: Mapping[str, Any], given: Mapping[str, An
     """
     for name in given:
         if name not in OVERRIDABLE:
-            raise InvalidInput(
+            raise _invalid(
+                name,
                 f"agent {agent!r}: {name} comes from the agent's code or registration, and cannot "
                 f"be overridden. These can: {', '.join(OVERRIDABLE)}.",
-                code="invalid-agent",
-                field=name,
             )
     dropped = {name for name, value in given.items() if value is None}
     facts = check_facts(agent, {k: v for k, v in given.items() if k not in dropped})
@@ -143,6 +136,10 @@ def _line(facts: Mapping[str, Any]) -> str:
 # -- validation of each field ----------------------------------------------------------------------
 
 
+def _invalid(field: str, message: str) -> InvalidInput:
+    return InvalidInput(message, code="invalid-agent", field=field)
+
+
 def _checked_name(kind: str, field: str, given: object) -> str:
     try:
         return check_name(kind, given)
@@ -156,18 +153,10 @@ def _optional_name(_agent: str, field: str, given: object) -> str:
 
 def _names(agent: str, field: str, given: Any) -> tuple[str, ...]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Collection):
-        raise InvalidInput(
-            f"agent {agent!r}: {field}={given!r:.80} is not a list of names.",
-            code="invalid-agent",
-            field=field,
-        )
+        raise _invalid(field, f"agent {agent!r}: {field}={given!r:.80} is not a list of names.")
     most = NAMES_MAX[field]
     if len(given) > most:
-        raise InvalidInput(
-            f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.",
-            code="invalid-agent",
-            field=field,
-        )
+        raise _invalid(field, f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.")
     kind = {"capabilities": "capability", "tasks": "task", "stand_ins": "agent"}[field]
     return tuple(dict.fromkeys(_checked_name(kind, field, one) for one in given))
 
@@ -181,77 +170,57 @@ def _persona(agent: str, field: str, given: Any) -> Persona:
         return {}
     persona = {"text": given} if isinstance(given, str) else given
     if not isinstance(persona, Mapping) or not all(isinstance(key, str) for key in persona):
-        raise InvalidInput(
-            f"agent {agent!r}: a persona is text or a mapping with text as keys.",
-            code="invalid-agent",
-            field=field,
-        )
+        raise _invalid(field, f"agent {agent!r}: a persona is text or a mapping with text as keys.")
     try:
         size = len(_line(persona))
     except (TypeError, ValueError) as error:
-        raise InvalidInput(
-            f"agent {agent!r}: the persona is not JSON: {error}.", code="invalid-agent", field=field
-        ) from error
+        raise _invalid(field, f"agent {agent!r}: the persona is not JSON: {error}.") from error
     if size > PERSONA_MAX:
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"agent {agent!r}: the persona has {size:,} bytes; the registry keeps {PERSONA_MAX:,}.",
-            code="invalid-agent",
-            field=field,
         )
     return dict(persona)
 
 
 def _text(agent: str, field: str, given: Any) -> str:
     if not isinstance(given, str):
-        raise InvalidInput(
-            f"agent {agent!r}: {field}={given!r:.80} is not text.",
-            code="invalid-agent",
-            field=field,
-        )
+        raise _invalid(field, f"agent {agent!r}: {field}={given!r:.80} is not text.")
     if len(given) > TEXT_MAX:
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"agent {agent!r}: {field} has {len(given):,} characters; use up to {TEXT_MAX:,}.",
-            code="invalid-agent",
-            field=field,
         )
     try:
         given.encode()
     except UnicodeEncodeError as error:
-        raise InvalidInput(
-            f"agent {agent!r}: {field} is not Unicode.", code="invalid-agent", field=field
-        ) from error
+        raise _invalid(field, f"agent {agent!r}: {field} is not Unicode.") from error
     return given
 
 
 def _load(agent: str, field: str, given: Any) -> int:
     if not is_whole(given, 0, LOAD_MAX):
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"agent {agent!r}: {field}={given!r}: give a whole number of tasks up to {LOAD_MAX:,},"
             " 0 for as many as its workers have slots.",
-            code="invalid-agent",
-            field=field,
         )
     return given
 
 
 def _weight(agent: str, field: str, given: Any) -> float:
     if not is_number(given, WEIGHT_MIN, WEIGHT_MAX):
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"agent {agent!r}: {field}={given!r}: give a number from {WEIGHT_MIN} to "
             f"{WEIGHT_MAX:g}; others have 1.",
-            code="invalid-agent",
-            field=field,
         )
     return float(given)
 
 
 def _ttl(agent: str, field: str, given: Any) -> int:
     if not is_number(given, 1, TTL_MAX_S):
-        raise InvalidInput(
-            f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.",
-            code="invalid-agent",
-            field=field,
-        )
+        raise _invalid(field, f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.")
     return round(given * 1000)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, TypeAlias
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
-from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge, is_error
+from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge
 
 ROUTES_MAX: Final = 10_000
 PHRASES_MAX: Final = 200
@@ -52,8 +52,6 @@ def checked_route(name: Any, given: Any) -> Route:
     try:
         check_name("route", name)
     except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
         raise InvalidInput(str(error), code="invalid-routes", route=name) from error
     if isinstance(given, Route):
         given = {"texts": given.texts, "threshold": given.threshold}

@@ -26,10 +26,9 @@ from pydantic_core import ErrorDetails
 from coordq.base.addresses import parse_bind, parse_member_address, parse_seeds
 from coordq.base.config_file import unknown_key
 from coordq.base.file_reader import parse, read_text
-from coordq.errors import InvalidInput, is_error
+from coordq.errors import InvalidInput
 from coordq.fleet.spawner.fleet_file_fields import (
     DAY_S,
-    URL,
     Environment,
     FilledText,
     Flag,
@@ -221,8 +220,8 @@ class FleetFile(Table):
 
     name: Name | None = None
     """Name of this fleet in commands; by default the host name."""
-    url: URL | None = None
-    consensus: URL | None = None
+    url: FilledText | None = None
+    consensus: FilledText | None = None
     namespace: Namespace | None = None
     zone: Name | None = None
     """Default of all groups."""
@@ -278,8 +277,6 @@ def _check_names(path: Path, groups: Any) -> None:
         try:
             check_short_name("group", name)
         except InvalidInput as error:
-            if not is_error(error, "invalid-name"):
-                raise
             raise _invalid(path, f"{place} {error}") from error
 
 

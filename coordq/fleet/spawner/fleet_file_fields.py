@@ -15,7 +15,7 @@ from coordq.base.config_file import VARIABLE_NAME, read_duration, substitute
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.wording import did_you_mean
-from coordq.errors import InvalidInput, is_error
+from coordq.errors import InvalidInput
 
 DAY_S: Final = 86_400.0
 NAME_MAX: Final = 40
@@ -106,8 +106,6 @@ def _name(value: Any) -> str:
     try:
         return check_short_name("name", value)
     except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
         raise ValueError(str(error)) from error
 
 
@@ -115,8 +113,6 @@ def _namespace(value: Any) -> str:
     try:
         return check_name("namespace", value)
     except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
         raise ValueError(str(error)) from error
 
 
@@ -145,8 +141,6 @@ def _queue(text: str, expected: str) -> tuple[str, int]:
     try:
         return check_name("queue", name), int(weight)
     except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
         raise ValueError(f"{error} Or {expected}") from error
 
 
@@ -174,10 +168,6 @@ def _environment(value: Any, info: ValidationInfo) -> dict[str, str]:
     return {name: _filled(text, info) for name, text in pairs.items()}
 
 
-def _url(value: Any, info: ValidationInfo) -> str:
-    return _filled(_text(value), info)
-
-
 def _filled(text: str, info: ValidationInfo) -> str:
     """`text` with `${NAME}` replaced from the environment of this process."""
     known: dict[str, str] = (info.context or {}).get("variables", {})
@@ -193,7 +183,6 @@ Text = Annotated[str, PlainValidator(_text)]
 FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(value), info))]
 Name = Annotated[str, PlainValidator(_name)]
 Namespace = Annotated[str, PlainValidator(_namespace)]
-URL = Annotated[str, PlainValidator(_url)]
 Targets = Annotated[tuple[str, ...], PlainValidator(_targets)]
 Queues = Annotated[tuple[tuple[str, int], ...], PlainValidator(_queues)]
 Pairs = Annotated[dict[str, str], PlainValidator(_pairs)]
