@@ -108,7 +108,7 @@ def test_an_earlier_version_can_be_restored(client: Client) -> None:
 def test_topologies_on_the_command_line(shell: Shell) -> None:
     """`coordq fleet topology` has `set`, `show` and `clear`. `set --dry-run` only checks."""
     words = ("fleet", "topology", "set", "tree", "planner", "critic", "writer", "--fanout", "1")
-    assert "star" in shell(*words, "--dry-run")
+    assert "tree of 3" in shell(*words, "--dry-run")
 
     shell(*words)
 

@@ -92,9 +92,7 @@ def test_an_encoded_policy_fits_into_the_record(backoff: Backoff) -> None:
 
 def test_unused_fields_do_not_matter() -> None:
     """Policies that behave alike are equal."""
-    assert Backoff(base=5, factor=7, max=9, step=3, kind="fixed") == Backoff.fixed(
-        5, jitter="equal"
-    )
+    assert Backoff(base=5, factor=7, max=9, kind="fixed") == Backoff.fixed(5, jitter="equal")
 
 
 @pytest.mark.parametrize(
@@ -116,7 +114,6 @@ def test_unused_fields_do_not_matter() -> None:
         {"kind": "steps"},
         {"kind": "steps", "delays": (1,) * 51},
         {"delays": (1, 2)},
-        {"step": -5},
     ],
     ids=repr,
 )
