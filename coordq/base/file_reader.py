@@ -5,6 +5,8 @@ aliases and tags are errors; dates, `on`, `yes` and `no` are text. Numbers are t
 except that digits with a leading zero are text. Keys are always text.
 
 Every error is a ValueError whose message can follow the name of the file.
+
+It also has the helpers for parsed values: `${NAME}`, unknown keys and durations.
 """
 
 from __future__ import annotations
@@ -13,9 +15,13 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
+
+from coordq.base.durations import parse_duration
+from coordq.base.number_validation import is_number
+from coordq.base.wording import did_you_mean
 
 SIZE_MAX: Final = 16 * 1024 * 1024
 """Bytes of a file, or of a line of a file that is read line by line."""
@@ -32,6 +38,16 @@ TOML_DOTS_MAX: Final = 20_000
 _TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
 _TOO_MANY: Final = f"it has more than {VALUES_MAX:,} values"
 _TOO_LONG: Final = f"a number has more than {DIGITS_MAX} digits: put it in quotes"
+
+_TAG: Final = "tag:yaml.org,2002:"
+_DIRECTIVES_MAX: Final = 1000
+_NULLS: Final = frozenset({"", "~", "null", "Null", "NULL"})
+_NUMBER: Final = re.compile(
+    r"(?![-+]?0[0-9])(?:(?P<whole>[-+]?[0-9]++|0o[0-7]++|0x[0-9a-fA-F]++)"
+    r"|[-+]?(?:\.[0-9]++|[0-9]++(?:\.[0-9]*+)?)(?:[eE][-+]?[0-9]++)?)"
+)
+VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
+_VARIABLE: Final = re.compile(r"\$(?:\$|\{([^}]*)\}?)")
 
 
 def read_bytes(source: Path | IO[bytes]) -> bytes:
@@ -182,9 +198,6 @@ def _parse_toml(text: str) -> Any:
 
 # -- YAML ------------------------------------------------------------------------------------------
 
-_TAG: Final = "tag:yaml.org,2002:"
-_DIRECTIVES_MAX: Final = 1000
-_NULLS: Final = frozenset({"", "~", "null", "Null", "NULL"})
 _WORDS: Final[dict[str, float]] = {
     **dict.fromkeys(("true", "True", "TRUE"), True),
     **dict.fromkeys(("false", "False", "FALSE"), False),
@@ -195,10 +208,6 @@ _WORDS: Final[dict[str, float]] = {
         for inf in ("inf", "Inf", "INF")
     },
 }
-_NUMBER: Final = re.compile(
-    r"(?![-+]?0[0-9])(?:(?P<whole>[-+]?[0-9]++|0o[0-7]++|0x[0-9a-fA-F]++)"
-    r"|[-+]?(?:\.[0-9]++|[0-9]++(?:\.[0-9]*+)?)(?:[eE][-+]?[0-9]++)?)"
-)
 
 
 def _parse_yaml(text: str) -> Any:
@@ -288,3 +297,37 @@ class _YAMLReader:
 
 def _refuse(event: Any, why: str) -> NoReturn:
     raise ValueError(f"line {event.start_mark.line + 1}: {why}")
+
+
+def substitute(text: str, variables: Mapping[str, str]) -> str:
+    """`text` with the values of variables in place of each `${NAME}`; `$$` is a `$`.
+
+    Raises KeyError for a variable that does not exist, and ValueError for a malformed `${`.
+    """
+
+    def value_of(match: re.Match[str]) -> str:
+        name = match.group(1)
+        if name is None:
+            return "$"
+        if not match.group(0).endswith("}") or VARIABLE_NAME.match(name) is None:
+            raise ValueError(f"{match.group(0)!r} names no variable: write ${{NAME}}, or $$ for $")
+        return variables[name]
+
+    return _VARIABLE.sub(value_of, text)
+
+
+def variables_in(text: str) -> list[str]:
+    """The names of the variables that `text` uses, once for each use."""
+    return list(filter(None, _VARIABLE.findall(text)))
+
+
+def unknown_key(key: str, known: Iterable[str]) -> str:
+    """The error message for a key that does not exist, with the nearest one, or with all."""
+    names = tuple(known)
+    return f"{key} is not known{did_you_mean(key, names) or '; known here: ' + ', '.join(names)}"
+
+
+def read_duration(value: Any) -> float | None:
+    """Seconds from 90, "90s" or "5m"; None when `value` is not a duration."""
+    found = parse_duration(value) if isinstance(value, str) else value
+    return float(found) if is_number(found) else None

@@ -16,9 +16,15 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
 from coordq.fleet.agents import calls, selection
-from coordq.fleet.agents.arguments import agent_not_found, check_limit, check_load, make_query
 from coordq.fleet.agents.calls import StandIn, UpdateResult
-from coordq.fleet.agents.directory import AgentView, Directory
+from coordq.fleet.agents.directory import (
+    AgentView,
+    Directory,
+    agent_not_found,
+    check_limit,
+    check_load,
+    make_query,
+)
 from coordq.fleet.agents.model import (
     TTL_S,
     check_agent_name,
@@ -34,7 +40,7 @@ from coordq.fleet.supervisor.fleet_settings import write_in_lease_mode
 from coordq.fleet.supervisor.stored_settings import NO_OVERRIDES, StoredSettings
 from coordq.work.claims.claim_next import external_holders
 from coordq.work.tasks.calls.agent_totals import read_totals
-from coordq.work.worker import agent_stats as agent_statistics
+from coordq.work.worker import agent_stats
 from coordq.work.worker.agent_stats import AgentStats
 
 if TYPE_CHECKING:
@@ -306,13 +312,13 @@ class AsyncAgentsAPI(AsyncAPIBase):
         They outlive workers, which add to them once per heartbeat, and include the runs of agents
         outside workers. While a supervisor leads, there are also rates of the last minute.
         """
-        infos = await self._engine.run(agent_statistics.get_worker_infos())
+        infos = await self._engine.run(agent_stats.get_worker_infos())
         reports = await self._engine.run(get_leader_reports("rates"))
         stored = await self._engine.execute(
             0, "HGETALL", agent_keys.agent_totals(keys.root(self._namespace, 0))
         )
         holders = await external_holders(self._engine)
-        return agent_statistics.summarize(infos, reports.get("rates"), read_totals(stored), holders)
+        return agent_stats.summarize(infos, reports.get("rates"), read_totals(stored), holders)
 
     async def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until that is online again. None ends it.

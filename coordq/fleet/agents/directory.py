@@ -1,4 +1,4 @@
-"""A client's copy of the agent registry, for finding agents without a round trip.
+"""A client's copy of the agent registry, and the queries that find agents in it.
 
 It is updated by what changed since its revision, in one small round trip; the infos of workers are
 read again when they are older than a heartbeat. So finding one of a thousand agents is a look at
@@ -15,10 +15,12 @@ from heapq import nsmallest
 from threading import Lock
 from typing import Any, Final, NamedTuple
 
-from coordq.base.json_fields import JSONFields
-from coordq.errors import UnrecognizedData
+from coordq.base.json_fields import JSONFields, parse_object
+from coordq.base.names import check_name
+from coordq.base.number_validation import is_number, whole
+from coordq.base.wording import join_names
+from coordq.errors import AgentNotFound, InvalidOption, UnrecognizedData
 from coordq.fleet.agents.calls import AgentRecord, ExternalAgent, RegistryDelta, StandIn
-from coordq.fleet.agents.hosting import AgentHosting, read_hosting, unregistered_profile
 from coordq.fleet.agents.model import AgentProfile, Persona, read_profile
 from coordq.work.tasks.calls.agent_totals import NO_RUNS, AgentTotals, most_runs
 from coordq.work.worker import agent_stats
@@ -31,6 +33,8 @@ ALL_STATES: Final = frozenset(STATES)
 ONLINE: Final = frozenset((SERVING, OUTSIDE))
 
 _WORD: Final = re.compile(r"\w+")
+
+LIMIT_MAX: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +294,7 @@ def _fits(row: _Row, query: AgentQuery) -> bool:
 
 
 def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
-    name, profile, live = row.name, row.profile, snapshot.live.get(row.name) or _NOT_HOSTED
+    name, profile, live = row.name, row.profile, snapshot.live.get(row.name) or AgentHosting({})
     entry = snapshot.registered.get(name)
     done = most_runs(
         snapshot.totals.get(name, NO_RUNS), AgentTotals(live.succeeded, live.failed, live.worked_ms)
@@ -364,4 +368,110 @@ def _all_words(name: str, profile: AgentProfile) -> frozenset[str]:
     return _words(" ".join(parts).replace("_", " "))
 
 
-_NOT_HOSTED: Final = AgentHosting({})
+@dataclass(slots=True)
+class AgentHosting:
+    """The workers of an agent, and sums over them."""
+
+    profile_info: Mapping[str, Any]
+    workers: list[str] = field(default_factory=list)
+    zones: set[str] = field(default_factory=set)
+    slots: int = 0
+    busy: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    worked_ms: int = 0
+
+
+def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
+    """The hosting of all agents; infos that cannot be read are left out."""
+    live: dict[str, AgentHosting] = {}
+    for info in map(parse_object, infos):
+        counts = agent_stats.counts(info)
+        accepts_work, worker = info.get("state") != "draining", str(info.get("worker"))
+        slots, busy = (
+            agent_stats.whole_or_zero(info.get("slots")),
+            agent_stats.whole_or_zero(info.get("running")),
+        )
+        zone = info.get("zone") or info.get("host")
+        for name, profile in agent_stats.agent_infos(info).items():
+            one = live.get(name)
+            if one is None:
+                one = live[name] = AgentHosting(profile)
+            if (amounts := counts.get(name)) is not None:
+                one.running += amounts["running"]
+                one.succeeded += amounts["succeeded"]
+                one.failed += amounts["failed"]
+                one.worked_ms += amounts["worked_ms"]
+            if accepts_work:
+                one.workers.append(worker)
+                one.slots += slots
+                one.busy += busy
+                if isinstance(zone, str):
+                    one.zones.add(zone)
+    return live
+
+
+def unregistered_profile(profile_info: Mapping[str, Any]) -> AgentProfile:
+    """The profile of an agent that its worker has not registered yet, from the worker's info."""
+    role = profile_info.get("role")
+    return AgentProfile(
+        role=role if isinstance(role, str) else "",
+        capabilities=_texts(profile_info.get("capabilities")),
+        tasks=_texts(profile_info.get("tasks")),
+    )
+
+
+def _texts(given: Any) -> frozenset[str]:
+    return frozenset(
+        one for one in (given if isinstance(given, list) else ()) if isinstance(one, str)
+    )
+
+
+def agent_not_found(directory: Directory, name: str) -> AgentNotFound:
+    """Makes the error for an unknown name."""
+    names = join_names(directory.names()) or "none yet"
+    return AgentNotFound(f"There is no agent {name!r}; there are: {names}.", name=name)
+
+
+def make_query(
+    *,
+    role: str = "",
+    capabilities: Collection[str] = (),
+    task: str = "",
+    zone: str = "",
+    text: str = "",
+    max_load: float | None = None,
+    state: str = "online",
+) -> AgentQuery:
+    """Builds a query from checked conditions. Raises InvalidOption, InvalidInput (invalid-name)."""
+    for kind, name in (("role", role), ("task", task), ("zone", zone)):
+        if name:
+            check_name(kind, name)
+    if isinstance(capabilities, str) or not isinstance(capabilities, Collection):
+        raise InvalidOption(
+            f"capabilities={capabilities!r} is not a list of names.", option="capabilities"
+        )
+    if not isinstance(text, str):
+        raise InvalidOption(f"text={text!r} is not text.", option="text")
+    check_load("max_load", max_load)
+    if state not in ("online", "all", *STATES):
+        raise InvalidOption(
+            f"state={state!r}: use one of online, all, {', '.join(STATES)}.", option="state"
+        )
+    states = {"online": ONLINE, "all": ALL_STATES}.get(state, frozenset((state,)))
+    names = frozenset(check_name("capability", one) for one in capabilities)
+    return AgentQuery(role, names, task, zone, text, max_load, states)
+
+
+def check_limit(limit: object) -> int | None:
+    """Returns `limit` if it is a number of agents, or None. Raises InvalidOption."""
+    return None if limit is None else whole("limit", limit, 1, LIMIT_MAX)
+
+
+def check_load(option: str, load: object) -> None:
+    """Raises InvalidOption unless a load is None, or a share from 0 to 1."""
+    if load is not None and not is_number(load, 0, 1):
+        raise InvalidOption(
+            f"{option}={load!r}: give a share from 0 (idle) to 1 (full).", option=option
+        )

@@ -1,9 +1,7 @@
-"""Chooses among agents: recommendations and load balancers, for both clients.
+"""Reads the registry and the breakers of agents, to choose among agents or to ping them.
 
 The breaker of an agent has the subject `agent:<name>`. Only breakers of agents that would be chosen
 are read, and cached for a second, so that a thousand agents do not cost a thousand reads.
-
-Keeps a process's copy of the agent registry up to date.
 """
 
 from __future__ import annotations
@@ -24,8 +22,6 @@ from coordq.errors import (
     AgentNotFound,
     InvalidOption,
 )
-
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from coordq.fleet.agents import calls, ping
 from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory

@@ -18,8 +18,14 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, Call
 from coordq.errors import RedisUnreachable
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.run_outcomes import AgentResolver, OpenRuns, count_runs
-from coordq.fleet.agents.track_record import Experience, TrackRecord, experience_by_agent
+from coordq.fleet.agents.track_record import (
+    AgentResolver,
+    Experience,
+    OpenRuns,
+    TrackRecord,
+    count_runs,
+    experience_by_agent,
+)
 from coordq.work.tasks.events.model import Event, read_entry
 
 RECENT_EVENTS: Final = 1000

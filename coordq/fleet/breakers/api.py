@@ -13,11 +13,10 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import sleep, time_limit
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
-from coordq.fleet.breakers import cache as breakers
-from coordq.fleet.breakers import calls
+from coordq.fleet.breakers import calls, guard
 from coordq.fleet.breakers.bulkhead import AsyncBulkhead
-from coordq.fleet.breakers.cache import BreakerCache, GuardOptions
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
+from coordq.fleet.breakers.guard import BreakerCache, GuardOptions
 from coordq.fleet.breakers.local_state import LocalBreakerState
 from coordq.fleet.breakers.model import make_thresholds
 from coordq.fleet.supervisor import cache_invalidation
@@ -117,7 +116,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         Raises the error of the last attempt. Exceptions in `ignore`, BreakerOpen and BulkheadFull
         are not retried.
         """
-        breakers.check_retries(retries, delay)
+        guard.check_retries(retries, delay)
         options = GuardOptions(subject, ignore, concurrency, wait_timeout)
         budget = self.cache.budget(subject)
         budget.count_call(monotonic())
@@ -126,11 +125,11 @@ class AsyncBreakersAPI(AsyncAPIBase):
                 async with AsyncGuard(self, options):
                     return await function()
             except Exception as error:
-                if attempt == retries or isinstance(error, (*ignore, *breakers.NOT_MADE)):
+                if attempt == retries or isinstance(error, (*ignore, *guard.NOT_MADE)):
                     raise
                 if not budget.may_retry(monotonic()):
                     raise
-            await sleep(breakers.pause_s(delay, attempt))
+            await sleep(guard.pause_s(delay, attempt))
         raise AssertionError
 
     # -- look and change -----------------------------------------------------------------------

@@ -12,7 +12,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S
 from coordq.errors import RedisUnreachable
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.channel import shard_of_channel
 
@@ -69,7 +69,7 @@ class AsyncReplyWaiter:
 
     async def _listen(self) -> None:
         connection = await self._engine.dedicated(self._shard)
-        key = bu_keys.replies(keys.root(self._engine.namespace, self._shard), self._name)
+        key = bus_keys.replies(keys.root(self._engine.namespace, self._shard), self._name)
         words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key)
         try:
             while self._waiting:

@@ -1,10 +1,8 @@
-"""Messages, and how they are encoded.
+"""Messages, and how their envelopes and bodies are encoded.
 
 An entry of a Redis stream has the fields `h`, the envelope as JSON with keys of one letter; `b`,
 the body; and perhaps `x`, the time at which it expires. The channel and the priority
 follow from the name of the stream.
-
-Encodes the bodies of messages as JSON, compressed on request.
 """
 
 from __future__ import annotations
@@ -32,6 +30,18 @@ TEXT_MAX: Final = 200
 OTHER_READINGS_MAX: Final = 4096
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
+
+_ONLY_ID: Final = 30
+"""Bytes of an envelope with only an id, as most messages have."""
+BODY_MAX: Final = 1024 * 1024
+"""Bytes of JSON in one message, before compression."""
+DEPTH_MAX: Final = 100
+VALUES_MAX: Final = 2**19
+COMPRESS_FROM: Final = 4096
+"""Smaller bodies, in bytes, are never compressed."""
+PACKED: Final = b"Z:"
+"""Prefix of a compressed body. No JSON begins with it."""
+_SCALARS: Final = frozenset({str, int, bool, type(None)})
 
 
 class Message(NamedTuple):
@@ -277,8 +287,6 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "via": ("w", _check_text),
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
 }
-_ONLY_ID: Final = 30
-"""Bytes of an envelope with only an id, as most messages have."""
 _FIELDS: Final = {
     "i": ("id", str),
     "f": ("sender", str),
@@ -333,18 +341,6 @@ def read_message(
         turn=turn,
         **fields,
     )
-
-
-BODY_MAX: Final = 1024 * 1024
-"""Bytes of JSON in one message, before compression."""
-DEPTH_MAX: Final = 100
-VALUES_MAX: Final = 2**19
-COMPRESS_FROM: Final = 4096
-"""Smaller bodies, in bytes, are never compressed."""
-PACKED: Final = b"Z:"
-"""Prefix of a compressed body. No JSON begins with it."""
-
-_SCALARS: Final = frozenset({str, int, bool, type(None)})
 
 
 def dump(body: Any, *, compress: bool = False) -> bytes:

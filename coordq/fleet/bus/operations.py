@@ -15,7 +15,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.errors import NotFound, RedisUnreachable, Refused
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls import consumer_group, queries
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, cleanup
 from coordq.fleet.bus.calls.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
@@ -152,6 +152,6 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
 async def _wait_for_room(
     engine: AsyncEngine, shard: int, message: OutgoingMessage, left_s: float
 ) -> Any:
-    space = bu_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
+    space = bus_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
     block_s = min(left_s, BLOCK_S)
     return await engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)

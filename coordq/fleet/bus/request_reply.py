@@ -1,4 +1,4 @@
-"""Questions and answers over the bus, shared by both clients."""
+"""Questions and answers over the bus."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends a message to the agents that a text concerns, for both clients.
+"""Sends a message to the agents that a text concerns.
 
 The client makes a routing decision and runs `send_to_nearest`, until the message was sent to enough
 agents or nobody is left. Agents that cannot receive it are skipped, with the reason.
@@ -24,8 +24,8 @@ from coordq.fleet.topology.access import AccessView
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.publishing import PublishResult
+    from coordq.fleet.routing.api import RoutingContext
     from coordq.fleet.routing.model import RouteCandidate, RouteDecision
-    from coordq.fleet.routing.routing_context import RoutingContext
 
 
 class RoutedSend:

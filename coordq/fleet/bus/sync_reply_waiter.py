@@ -11,7 +11,7 @@ from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S
 from coordq.engine.sync_engine import Engine
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.channel import shard_of_channel
 
@@ -25,7 +25,7 @@ class ReplyStream:
         self.shard = shard_of_channel(name, engine.shards)
         self.address = reply_address(self.shard, name)
         """Where replies are sent; the question names it."""
-        self.key = bu_keys.replies(keys.root(engine.namespace, self.shard), name)
+        self.key = bus_keys.replies(keys.root(engine.namespace, self.shard), name)
         self._after = "0"
         self._received: deque[Reply] = deque()
         self.was_read = False

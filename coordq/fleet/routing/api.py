@@ -1,25 +1,25 @@
 """`client.routing`: find the agents that a text concerns, or that should do some work."""
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
-
 from __future__ import annotations
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from collections.abc import Callable, Collection, Mapping
+from threading import Lock
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
-from coordq.fleet.agents import arguments, selection
+from coordq.fleet.agents import selection
 from coordq.fleet.agents.balancers.api import AsyncLoadBalancer
-from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.selection import update_directory
-from coordq.fleet.routing.routing_context import RoutingContext
+from coordq.fleet.agents.directory import Directory, make_query
+from coordq.fleet.agents.selection import BreakerSnapshot, update_directory
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.fleet.routing.cache import RouteCacheStats
     from coordq.fleet.routing.model import Route, RouteDecision
+    from coordq.fleet.routing.registry_router import RegistryRouter
 
 R = TypeVar("R")
 
@@ -109,7 +109,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         """
         from coordq.fleet.agents.balancers.strategies import make_balancer
 
-        query = arguments.make_query(
+        query = make_query(
             role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
         )
         balancer = make_balancer(kind, **options)
@@ -133,3 +133,26 @@ class AsyncRoutingAPI(AsyncAPIBase):
     async def _compute(self, function: Callable[[], R]) -> R:
         """Calls an embedder, in a thread if it may take long."""
         return function() if self.context.router.is_quick else await run_in_thread(function)
+
+
+class RoutingContext:
+    """The directory, breakers and router that `client.routing` and `client.bus` share.
+
+    Thread-safe.
+    """
+
+    def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
+        self.directory = directory
+        self.breakers = BreakerSnapshot(engine)
+        self._lock = Lock()
+        self._router: RegistryRouter | None = None
+
+    @property
+    def router(self) -> RegistryRouter:
+        """The router, made with its first use: others do not import what it needs."""
+        from coordq.fleet.routing.registry_router import RegistryRouter
+
+        with self._lock:
+            if self._router is None:
+                self._router = RegistryRouter(self.directory)
+            return self._router

@@ -19,7 +19,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number, is_whole
 from coordq.errors import InvalidOption
 from coordq.fleet.routing.model import RouteDecision
-from coordq.fleet.routing.similarity import key_terms as similarity_guards
+from coordq.fleet.routing.similarity import key_terms
 from coordq.fleet.routing.similarity.vector_search import VectorSearch
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class RouteCacheOptions:
     margin: float = 0.15
     """How clear a decision must be to be used for a text with similarity 0.85: the score is so far
     from the threshold, and from the second route. More similar texts need less; see `needed`."""
-    guards: Iterable[str] = similarity_guards.ALL
+    guards: Iterable[str] = key_terms.ALL
     """What similar texts must have in common; see `guards.GUARDS`."""
     check_every: int = 20
     """Every so many hits for a similar text, from the first on, the decision is made again and
@@ -65,7 +65,7 @@ class RouteCacheOptions:
             )
         if not 0 <= self.margin <= 1:
             raise InvalidOption(f"margin={self.margin}: use a number from 0 to 1.", option="margin")
-        object.__setattr__(self, "guards", similarity_guards.check_guards(self.guards))
+        object.__setattr__(self, "guards", key_terms.check_guards(self.guards))
 
     def needed(self, similarity: float) -> float:
         """How clear a decision must be to be used for a text with this similarity.
@@ -119,7 +119,7 @@ class _Entry:
     same: RouteDecision
     """The decision as returned for the same text."""
     slot: int
-    signature: similarity_guards.Signature
+    signature: key_terms.Signature
     clearance: float
     """How much the scores may change before the route changes."""
 
@@ -183,7 +183,7 @@ class RouteCache:
         slot = self._vectors.add(vector)
         self._keys[slot] = key
         same = replace(decision, cached="exact")
-        signature = similarity_guards.signature(text, self._guards)
+        signature = key_terms.signature(text, self._guards)
         self._entries[key] = _Entry(decision, same, slot, signature, clearance(decision))
 
     def clear(self) -> None:
@@ -211,11 +211,11 @@ class RouteCache:
         found = self._vectors.near(vector, self._settings.similarity)
         if not found:
             return None
-        signature = similarity_guards.signature(text, self._guards)
+        signature = key_terms.signature(text, self._guards)
         for slot, score in found[:_CHECKED_MAX]:
             key = self._keys[slot]
             entry = self._entries[key]
-            guard = similarity_guards.differs(signature, entry.signature, self._guards)
+            guard = key_terms.differs(signature, entry.signature, self._guards)
             if guard is None and entry.clearance < self._settings.needed(score):
                 guard = MARGIN
             if guard is None:

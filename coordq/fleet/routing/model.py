@@ -20,6 +20,9 @@ TEXT_MAX: Final = 16_384
 """Characters of a text that is routed."""
 _KEYS: Final = ("texts", "threshold")
 
+CANDIDATES_SHOWN: Final = 5
+"""Candidates that an explanation lists."""
+
 
 @dataclass(frozen=True, slots=True)
 class Route:
@@ -129,8 +132,6 @@ def _invalid(name: str, what: str) -> InvalidInput:
 Rule: TypeAlias = Literal["phrase", "nearest", "fallback", "none"]
 Cached: TypeAlias = Literal["no", "exact", "similar"]
 
-CANDIDATES_SHOWN: Final = 5
-"""Candidates that an explanation lists."""
 _REASONS: Final = {
     "phrase": "the text is one of its phrases",
     "nearest": "it is the most similar route, and reaches its threshold",

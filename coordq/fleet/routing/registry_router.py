@@ -1,8 +1,9 @@
-"""Routes texts to the agents of the registry, and to declared routes."""
+"""Routes texts to the agents of the registry, by phrases about them, and to declared routes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from threading import Lock
 from typing import Any, Final
@@ -10,9 +11,8 @@ from typing import Any, Final
 from coordq.base.clock import monotonic
 from coordq.fleet.agents.directory import AWAY, AgentQuery, AgentView, Directory
 from coordq.fleet.agents.directory import STATES as ALL_STATES
-from coordq.fleet.routing.agent_phrases import phrases
 from coordq.fleet.routing.cache import RouteCacheOptions
-from coordq.fleet.routing.model import Route, Routes, check_text, checked
+from coordq.fleet.routing.model import PHRASE_MAX, PHRASES_MAX, Route, Routes, check_text, checked
 from coordq.fleet.routing.router import SemanticRouter
 from coordq.fleet.routing.routes_file import RoutesFile, read_routes
 from coordq.fleet.routing.similarity.embedder import Embedding
@@ -21,6 +21,9 @@ from coordq.fleet.supervisor import cache_invalidation
 
 MAX_AGE_S: Final = 1.0
 """The directory is updated when it is older."""
+
+_SEPARATOR: Final = re.compile(r"[\n;]+|(?<=[.!?])\s+")
+_WORD_JOINT: Final = re.compile(r"[-_.:]+")
 
 
 class RegistryRouter:
@@ -116,3 +119,19 @@ def _is_reachable(view: AgentView) -> bool:
 
 def _describe(view: AgentView) -> tuple[str, Any]:
     return view.name, phrases(view.interests, view.capabilities, view.persona.get("domain"))
+
+
+def phrases(
+    interests: str, capabilities: Iterable[str] = (), domain: Any = None
+) -> tuple[str, ...]:
+    """Each sentence, line or part before a `;` of its interests, then its domain and capabilities.
+
+    A capability counts by its words, `code-review` as "code review". An agent without any of these
+    has no phrases, and gets no texts.
+    """
+    parts = [part.strip(" .\t") for part in _SEPARATOR.split(interests)]
+    if isinstance(domain, str):
+        parts.append(domain.strip())
+    parts += [_WORD_JOINT.sub(" ", name).strip() for name in sorted(capabilities)]
+    short = dict.fromkeys(text[:PHRASE_MAX] for text in parts if text)
+    return tuple(short)[:PHRASES_MAX]

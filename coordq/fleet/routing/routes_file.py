@@ -19,8 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.base.config_file import unknown_key
-from coordq.base.file_reader import as_text, parse, read_text
+from coordq.base.file_reader import as_text, parse, read_text, unknown_key
 from coordq.base.names import check_name
 from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.routing.model import Route, check_threshold, checked

@@ -23,11 +23,10 @@ from typing import Any, Final
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.number_validation import is_whole
 from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound
-from coordq.fleet.spawner.change_notifier import ChangeNotifier
 from coordq.fleet.spawner.fleet_file import WORKERS_MAX
 from coordq.fleet.spawner.managed_process import LATE_S, ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
-from coordq.fleet.spawner.worker_group import WorkerGroup
+from coordq.fleet.spawner.worker_group import ChangeNotifier, WorkerGroup
 from coordq.work.process.shutdown import STOP_S
 
 KNOWN_MAX: Final = 200

@@ -24,8 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pydantic_core import ErrorDetails
 
 from coordq.base.addresses import parse_bind, parse_member_address, parse_seeds
-from coordq.base.config_file import unknown_key
-from coordq.base.file_reader import parse, read_text
+from coordq.base.file_reader import parse, read_text, unknown_key
 from coordq.errors import InvalidInput
 from coordq.fleet.spawner.fleet_file_fields import (
     DAY_S,

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import PlainValidator, ValidationInfo
 
-from coordq.base.config_file import VARIABLE_NAME, read_duration, substitute
+from coordq.base.file_reader import VARIABLE_NAME, read_duration, substitute
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.wording import did_you_mean

@@ -1,6 +1,6 @@
 """One worker or supervisor as its spawner sees it: a process tree in a session of its own.
 
-Copies the output of a process to stderr, line by line, each marked with its origin.
+Its output is copied to stderr, line by line, each marked with its origin.
 """
 
 from __future__ import annotations
@@ -31,6 +31,10 @@ KILLED_S: Final = 1.0
 LATE_S: Final = 5.0
 """A process that should have exited so long ago is killed."""
 POLL_S: Final = 0.02
+
+READ_MAX: Final = 65_536
+LINE_MAX: Final = 65_536
+"""A longer line is passed on in pieces."""
 
 
 class ProcessPhase(StrEnum):
@@ -201,11 +205,6 @@ def _group_exists(group: int) -> bool:
     except PermissionError:
         return True
     return True
-
-
-READ_MAX: Final = 65_536
-LINE_MAX: Final = 65_536
-"""A longer line is passed on in pieces."""
 
 
 class LogRelay:

@@ -1,8 +1,6 @@
 """Runs a fleet on one machine: starts its groups, restarts what exits, takes commands, shuts down.
 
 Workers talk to Redis, not to the spawner. When it dies they finish their tasks and exit.
-
-Runs a fleet: `run_fleet(fleet, shared)` returns the exit code.
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ from coordq.base import clock, features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import InvalidInput
-from coordq.fleet.spawner.change_notifier import ChangeNotifier
 from coordq.fleet.spawner.commands import CommandHandler
 from coordq.fleet.spawner.fleet_file import FleetFile
 from coordq.fleet.spawner.fleet_file_fields import NAME_MAX
@@ -27,7 +24,7 @@ from coordq.fleet.spawner.launch_spec import FleetSettings, LaunchSpec, launch_s
 from coordq.fleet.spawner.leader_fallback import LeaderFallback
 from coordq.fleet.spawner.managed_process import LATE_S
 from coordq.fleet.spawner.redis_gateway import RedisGateway
-from coordq.fleet.spawner.worker_group import WorkerGroup
+from coordq.fleet.spawner.worker_group import ChangeNotifier, WorkerGroup
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.spawner_registry import Facts, inbox_name
 from coordq.work.process import logs

@@ -4,8 +4,6 @@ The processes are numbered from 1. When one exits without having been told to, i
 released at once, since nothing of it can run any more, and another one of its number is started, as
 long as the restart policy allows it.
 
-Decides when a process that has exited by itself is started again, and when it is given up.
-
 Each number of a group may have so many restarts within so long. The first one waits a moment, each
 further one twice as long, so a worker that cannot run does not keep the machine busy by starting.
 The waits are shortened a little at random, so that workers that died together start one by one.
@@ -24,7 +22,6 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.durations import format_duration
 from coordq.fleet.spawner.autoscaler import ScalingInput, decide, too_large
-from coordq.fleet.spawner.change_notifier import ChangeNotifier
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
@@ -34,6 +31,9 @@ from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.worker.child_process import describe_exit
 
 _log = logging.getLogger("coordq.spawner")
+
+JITTER: Final = 0.25
+"""The largest part of a wait that is taken off at random."""
 
 
 @dataclass(slots=True)
@@ -347,10 +347,6 @@ class WorkerGroup:
         }
 
 
-JITTER: Final = 0.25
-"""The largest part of a wait that is taken off at random."""
-
-
 @dataclass(frozen=True, slots=True)
 class RestartPolicy:
     """The limit of restarts, and the waits before them. Times are seconds."""
@@ -376,3 +372,33 @@ class RestartPolicy:
             return 0.0
         wait_s = min(self.max_delay_s, self.initial_delay_s * 2.0 ** (counted - 1))
         return wait_s * (1 - JITTER * chance)
+
+
+class ChangeNotifier:
+    """Shared by a spawner and all of its groups."""
+
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
+
+    def notify(self) -> None:
+        """Wake all who wait, because something has changed."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def wait(self) -> None:
+        """Wait until something changes."""
+        await self._changed.wait()
+
+    async def wait_until(
+        self, condition: Callable[[], bool], *, timeout_s: float | None = None
+    ) -> bool:
+        """Wait until a condition is true; false if it was not in time."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    changed = self._changed  # taken first: the condition itself may notify
+                    if condition():
+                        return True
+                    await changed.wait()
+        except TimeoutError:
+            return condition()

@@ -18,12 +18,11 @@ from coordq.errors import InvalidOption, NotFound, Refused
 from coordq.fleet.supervisor import fleet_settings, spawner_registry
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
 from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
-from coordq.fleet.supervisor.membership import member_list
-from coordq.fleet.supervisor.membership import status as membership_status
+from coordq.fleet.supervisor.membership import member_list, status
 from coordq.fleet.supervisor.membership.phi_accrual import SUSPECT_BEATS
 from coordq.fleet.supervisor.membership.status import FleetStatus
 from coordq.fleet.supervisor.spawner_registry import list_spawners
-from coordq.work.tasks.calls import read_only as fleet_read_only
+from coordq.work.tasks.calls import read_only
 from coordq.work.tasks.calls.heartbeat import release_worker_claims
 
 if TYPE_CHECKING:
@@ -51,14 +50,12 @@ class AsyncFleetAPI(AsyncAPIBase):
 
         Without a leader this client judges their health, by the same rules.
         """
-        view = await self._engine.run(membership_status.get_members())
+        view = await self._engine.run(status.get_members())
         leadership = await self._engine.run(get_leader())
         reports = await self._engine.run(get_leader_reports("fleet", "rates"))
         groups = await self._engine.run(spawner_registry.list_spawners())
         binding = await self._engine.run(get_binding())
-        found = membership_status.build_status(
-            view, leadership, groups=tuple(groups), reports=reports
-        )
+        found = status.build_status(view, leadership, groups=tuple(groups), reports=reports)
         return replace(found, consensus=binding.url or None)
 
     async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
@@ -78,7 +75,7 @@ class AsyncFleetAPI(AsyncAPIBase):
         Raises NotFound (worker-not-found), and Refused for a worker that still sends heartbeats.
         """
         check_name("worker", worker)
-        view = await self._engine.run(membership_status.get_members())
+        view = await self._engine.run(status.get_members())
         member = view.member_list.members.get(worker)
         worker_info = view.worker_infos.get(worker)
         if member is None and worker_info is None and worker not in view.beats:
@@ -170,9 +167,9 @@ class AsyncFleetAPI(AsyncAPIBase):
         changed = False
         for shard in range(self._shards):
             done = await self._engine.run(
-                fleet_read_only.set_read_only(shard, by=by, reason=reason)
+                read_only.set_read_only(shard, by=by, reason=reason)
                 if on
-                else fleet_read_only.end_read_only(shard)
+                else read_only.end_read_only(shard)
             )
             changed = changed or done
         if changed:

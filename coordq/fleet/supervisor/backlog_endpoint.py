@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordq.engine.async_engine import AsyncEngine
-from coordq.work.tasks.queues import calls as work_queue
-from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.calls import Queue, get_namespace_stats, merge_stats
 
 
 class BacklogEndpoint:
@@ -29,9 +28,9 @@ class BacklogEndpoint:
         """The answer to a request. Raises RedisUnreachable."""
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
         shards = range(self._engine.shards)
-        seen = work_queue.merge_stats(
+        seen = merge_stats(
             [
-                await self._engine.run(work_queue.get_namespace_stats(shard, skip_unreadable=True))
+                await self._engine.run(get_namespace_stats(shard, skip_unreadable=True))
                 for shard in shards
             ]
         )

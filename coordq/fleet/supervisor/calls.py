@@ -17,6 +17,10 @@ from coordq.engine.call import Argument, Call
 
 LEADER_LEASE_MS: Final = 3000
 
+_SEPARATORS: Final = re.compile(r"[\s,]+")
+REPORTS: Final = ("fleet", "rates", "services")
+"""Written by the worker monitor, the metrics aggregator, and the leader about all its services."""
+
 
 @dataclass(frozen=True, slots=True)
 class LeaderCandidate:
@@ -127,8 +131,6 @@ def _to_text(facts: dict[str, Any]) -> str:
     return json.dumps(facts, separators=(",", ":"))
 
 
-_SEPARATORS: Final = re.compile(r"[\s,]+")
-
 LeaderEvent = tuple[str, str, str]
 """Kind, subject (the worker, zone or queue it is about), and detail (a sentence for people)."""
 
@@ -143,10 +145,6 @@ def add_leader_events(shard: int, epoch: int | None, events: Iterable[LeaderEven
     for kind, subject, detail in events:
         args += [kind, _SEPARATORS.sub("-", subject) or "-", " ".join(detail.split())]
     return Call("supervisor/add_leader_events", shard, tuple(args), lambda _: None)
-
-
-REPORTS: Final = ("fleet", "rates", "services")
-"""Written by the worker monitor, the metrics aggregator, and the leader about all its services."""
 
 
 def set_leader_report(epoch: int, name: str, facts: dict[str, Any], ttl_ms: int) -> Call[None]:

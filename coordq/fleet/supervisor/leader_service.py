@@ -1,9 +1,7 @@
-"""The base of the leader's services: they start and end with a term, and keep statistics.
+"""A term of leadership, and the base of the services that start and end with it.
 
 A service fails alone: its errors are counted and logged, and it tries again a little later. Only
 StaleEpoch ends the term, for all services.
-
-A term of leadership: while it lasts, the leader writes under its epoch.
 """
 
 from __future__ import annotations
@@ -35,6 +33,8 @@ Work = Callable[[], Awaitable[float]]
 """One round of a loop; returns the seconds until the next."""
 
 _log = logging.getLogger("coordq.supervisor")
+
+T = TypeVar("T")
 
 
 class LeaderService:
@@ -113,9 +113,6 @@ class ShardService(LeaderService):
     def loops(self, term: LeadershipTerm) -> list[Work]:
         """One loop for each shard."""
         return [partial(self.run_on_shard, term, shard) for shard in range(term.shards)]
-
-
-T = TypeVar("T")
 
 
 class LeadershipTerm:

@@ -15,9 +15,7 @@ from coordq.errors import InvalidOption, NotFound
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.supervisor import cache_invalidation
-from coordq.fleet.topology import calls as store
-from coordq.fleet.topology import operations
-from coordq.fleet.topology import operations as topology
+from coordq.fleet.topology import calls, current
 from coordq.fleet.topology.access import AccessDecision, AccessView
 from coordq.fleet.topology.calls import TopologyVersion
 from coordq.fleet.topology.diff import TopologyDiff, compare
@@ -39,7 +37,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         super().__init__(engine)
         self._store = store
         self._directory = directory
-        self._cache = topology.TopologyCache(engine)
+        self._cache = current.TopologyCache(engine)
 
     @classmethod
     def for_client(cls, client: AsyncClient) -> Self:
@@ -86,7 +84,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
 
     async def get(self) -> TopologyVersion:
         """Returns the topology; version 0 if none was ever set. Raises UnrecognizedData."""
-        found = await self._engine.run(store.get_topology())
+        found = await self._engine.run(calls.get_topology())
         assert found is not None
         return found
 
@@ -97,7 +95,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
 
     async def history(self) -> tuple[TopologyVersion, ...]:
         """Returns the last 32 versions, newest first."""
-        return await self._engine.run(store.get_history())
+        return await self._engine.run(calls.get_history())
 
     async def restore(
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
@@ -127,7 +125,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         _check_arguments(expected_version, by, reason)
         return await self._replace(None, expected_version, by, reason)
 
-    async def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
+    async def view(self, *, max_age: float = current.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
 
         It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched
@@ -149,7 +147,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         self, topology: Topology | None, expected_version: int | None, by: str, reason: str
     ) -> TopologyVersion:
         with cache_invalidation.TOPOLOGY.changing():
-            await operations.set_topology(
+            await current.set_topology(
                 self._engine,
                 self._store,
                 topology,

@@ -10,9 +10,8 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import did_you_mean
 from coordq.fleet.topology.adaptive_rules import STAGES, AdaptiveRules, kind_for
-from coordq.fleet.topology.grouping import regroup, tree_reports
 from coordq.fleet.topology.model import KINDS, Topology, invalid_topology, read_topology
-from coordq.fleet.topology.reconcile import rearrange
+from coordq.fleet.topology.reconcile import rearrange, regroup, tree_reports
 
 FANOUT: Final = 4
 """How many agents report to one in a tree, by default."""

@@ -1,4 +1,4 @@
-"""Adapts a topology to its fleet: members that join and leave, and its kind.
+"""Arranges agents in trees and groups, and adapts a topology as they join and leave.
 
 Changes are kept small: members keep their places, and a new one takes that of one that left.
 """
@@ -14,8 +14,7 @@ from coordq.fleet.topology.adaptive_rules import (
     effective_size,
     next_kind,
 )
-from coordq.fleet.topology.grouping import regroup, tree_reports
-from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.model import Pair, Topology
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,3 +104,31 @@ def rearrange(now: Topology, kind: str, names: Sequence[str]) -> Topology:
         return replace(bare, reports=tree_reports(names, rules.fanout))
     before = now.groups if now.kind == "groups" else ()
     return replace(bare, groups=regroup(before, names, rules.group_size))
+
+
+def tree_reports(names: Sequence[str], fanout: int) -> tuple[Pair, ...]:
+    """The reporting lines of a tree that is filled from the top, with `fanout` reports each."""
+    return tuple((names[at], names[(at - 1) // fanout]) for at in range(1, len(names)))
+
+
+def regroup(
+    groups: Sequence[Sequence[str]], names: Sequence[str], size: int
+) -> tuple[tuple[str, ...], ...]:
+    """Groups of up to `size` members, close to the existing ones after some agents joined and left.
+
+    New agents fill free places evenly. When there are more than twice as many groups as needed, the
+    smallest are dissolved.
+    """
+    known = set(names)
+    kept = [[one for one in group if one in known] for group in groups]
+    kept = sorted((group for group in kept if group), key=len, reverse=True)
+    needed = -(-len(names) // size)
+    if len(kept) > 2 * needed:
+        del kept[needed:]
+    existing = {one for group in kept for one in group}
+    new = [one for one in names if one not in existing]
+    free = sum(max(0, size - len(group)) for group in kept)
+    kept += [[] for _ in range(-(-max(0, len(new) - free) // size))]
+    for one in new:
+        min(kept, key=len).append(one)
+    return tuple(tuple(group) for group in kept)

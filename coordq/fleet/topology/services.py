@@ -15,9 +15,8 @@ from coordq.errors import Conflict
 from coordq.fleet.agents import calls
 from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
-from coordq.fleet.topology import calls as topology_calls
-from coordq.fleet.topology import operations
-from coordq.fleet.topology.calls import TopologyVersion
+from coordq.fleet.topology import current
+from coordq.fleet.topology.calls import TopologyVersion, get_topology
 from coordq.fleet.topology.model import Topology
 from coordq.fleet.topology.reconcile import ReconcileState, reconcile
 from coordq.fleet.topology.validate import check_topology
@@ -45,7 +44,7 @@ class TopologyReconciler(LeaderService):
     async def run_once(self, term: LeadershipTerm) -> float:
         """Read the topology, and change it if the fleet has changed."""
         known = None if self._current is None else self._current.version
-        found = await term.run(topology_calls.get_topology(known))
+        found = await term.run(get_topology(known))
         if found is not None:
             self._current, self._state = found, ReconcileState(offline=self._state.offline)
         assert self._current is not None
@@ -72,7 +71,7 @@ class TopologyReconciler(LeaderService):
     ) -> None:
         """Set a topology in place of a version, unless somebody else has replaced that."""
         try:
-            await operations.set_topology(
+            await current.set_topology(
                 term.engine,
                 term.store,
                 check_topology(topology),

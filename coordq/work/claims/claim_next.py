@@ -1,10 +1,8 @@
-"""Claims the next task that fits an agent outside workers.
+"""Claims the next task that fits an agent outside workers, and finds such agents at work.
 
 Redis chooses the task, by the same script as for workers, so claimants never compete for one. A
 fleet may have no worker or supervisor, so a claimant also does what tasks need of them: it takes
 back expired claims, promotes what is due, and runs the built-in steps of flows.
-
-Finds the agents outside workers that are at work, for statistics and explanations.
 """
 
 from __future__ import annotations
@@ -20,7 +18,6 @@ from itertools import islice
 from typing import Any, Final
 from uuid import uuid4
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from coordq.base import clock
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
@@ -92,6 +89,8 @@ ROUNDS_MAX: Final = 100
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
+
+ACTIVE_MS: Final = 60_000
 
 
 async def claim_next(
@@ -262,9 +261,6 @@ async def with_inputs(engine: AsyncEngine, claim: Claim) -> Claim:
         raise
     except READ_ERRORS as error:
         raise unrecognized_record(claim.id) from error
-
-
-ACTIVE_MS: Final = 60_000
 
 
 async def external_holders(engine: AsyncEngine) -> list[str]:

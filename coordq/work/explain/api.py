@@ -1,4 +1,4 @@
-"""Explains why a task is not running, for both clients."""
+"""Explains why a task is not running."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

@@ -27,6 +27,9 @@ _ADVICE: Final = {
 WAITS_ITS_TURN: Final = "It waits its turn"
 """How the sentence begins when only other tasks are before it."""
 
+SHOWN_MAX: Final = 5
+"""How many tasks are named."""
+
 
 class ReadOnlyReason(Protocol):
     """Who made the fleet read-only, and why. Packages of one level do not import each other."""
@@ -361,10 +364,6 @@ _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
     TaskState.SUCCEEDED: lambda task: f"It succeeded at attempt {task.attempt}.",
     TaskState.CANCELLED: lambda task: f"It was cancelled: {_message(task)}.",
 }
-
-
-SHOWN_MAX: Final = 5
-"""How many tasks are named."""
 
 
 def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int, of: int) -> str:

@@ -1,4 +1,4 @@
-"""Approvals and signals for waiting tasks, shared by both clients."""
+"""Approvals and signals for waiting tasks."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -12,7 +12,7 @@ from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
-from coordq.work.tasks.calls import approvals_and_signals as waits
+from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.model import TaskState
 
@@ -43,7 +43,7 @@ async def answer(
             raise
     try:
         await engine.run(
-            waits.resolve_approval(
+            approvals_and_signals.resolve_approval(
                 task_id, approved=approved, by=by, note=note, value=value, key=key
             )
         )

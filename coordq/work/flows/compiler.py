@@ -35,6 +35,10 @@ from coordq.work.tasks.result_refs import FROM, Ref
 
 Edges = Mapping[Step, EdgeSpec]
 
+T = TypeVar("T")
+SHOWN_MAX: Final = 12
+"""Steps of a cycle that an error message names."""
+
 
 class FlowCompiler:
     """Compiles one plan. It does not change the flow, so that another plan can follow."""
@@ -275,12 +279,6 @@ class FlowCompiler:
 
     def _refuse_input(self, spec: StepSpec, name: str, why: str) -> NoReturn:
         refuse(self.flow, spec.step.key, f"argument {name}: {why}", parameter=name)
-
-
-T = TypeVar("T")
-
-SHOWN_MAX: Final = 12
-"""Steps of a cycle that an error message names."""
 
 
 def ordered(

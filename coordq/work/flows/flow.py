@@ -31,9 +31,15 @@ from coordq.work.flows.edges import (
     links,
     set_condition,
 )
-from coordq.work.flows.flow_base import EDGE_OPTIONS, FlowBase, as_list, pop_edge_options
-from coordq.work.flows.include import copy_steps
-from coordq.work.flows.metadata import FlowMetadata, new_metadata
+from coordq.work.flows.flow_base import (
+    EDGE_OPTIONS,
+    FlowBase,
+    FlowMetadata,
+    as_list,
+    copy_steps,
+    new_metadata,
+    pop_edge_options,
+)
 from coordq.work.flows.model import FlowPlan, refuse
 from coordq.work.flows.step import ERROR, EdgeSpec, FirstResult, Link, Step, StepGroup, StepResult
 from coordq.work.flows.synthesis_step import synthesis_args

@@ -1,19 +1,37 @@
-"""Keeps the steps of a flow that is being built; `flow.py` has the public methods."""
+"""Keeps what a flow consists of while it is built; `flow.py` has the public methods.
+
+These are its steps, also those copied from other flows, its description, labels and milestones, and
+its return value.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
+from datetime import datetime
 from typing import Any, Final
 
-from coordq.work.flows.edges import EdgeBuilder, EdgeOptions, check_key, check_owner
+from coordq.work.flows.edges import EdgeBuilder, EdgeOptions, check_key, check_owner, links
 from coordq.work.flows.model import refuse
-from coordq.work.flows.step import Step, StepSpec, Value
+from coordq.work.flows.step import (
+    FirstResult,
+    FlowProtocol,
+    Link,
+    Step,
+    StepGroup,
+    StepResult,
+    StepSpec,
+    Value,
+)
 from coordq.work.flows.task_validation import CheckedTask, CheckedTaskBuilder
 from coordq.work.tasks.builtin_names import EXPAND
+from coordq.work.tasks.options import to_unix_ms
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
 """Names of the options that say when a task may start, not how it runs."""
+
+ABOUT_MAX: Final = 10_000
+"""Characters of the description, and of all labels together."""
 
 
 class FlowBase:
@@ -238,3 +256,122 @@ def _without_number(key: str) -> str | None:
     """The key without the number at its end: "audit" for "audit.3". None if it has no number."""
     prefix, _, number = key.rpartition(".")
     return prefix if prefix and number.isdecimal() and str(int(number)) == number else None
+
+
+def copy_steps(
+    flow: FlowProtocol, prefix: str, specs: Mapping[Step, StepSpec], after: tuple[Link, ...]
+) -> list[StepSpec]:
+    """Copies of steps that belong to `flow`, with `prefix` before their keys.
+
+    after: parents of the steps that have none. Raises InvalidFlow for a callback: it would have to
+    wait for the whole outer flow.
+    """
+    copies = {
+        step: Step(flow, check_key(flow.name, f"{prefix}.{step.key}"), step.name, step.kind)
+        for step in specs
+    }
+    return [_copy(flow, spec, copies, after) for spec in specs.values()]
+
+
+def _copy(
+    flow: FlowProtocol, spec: StepSpec, copies: Mapping[Step, Step], after: tuple[Link, ...]
+) -> StepSpec:
+    step = copies[spec.step]
+    if spec.callback_on:
+        refuse(
+            flow.name, step.key, f"on_{spec.callback_on} is about a whole flow: it stays outside"
+        )
+    edges = {copies[parent]: replace(edge) for parent, edge in spec.edges.items()}
+    if not edges and spec.fallback_of is None:
+        edges = EdgeBuilder(flow, step.key, EdgeOptions(after=after)).build({})
+    return replace(
+        spec,
+        step=step,
+        edges=edges,
+        inputs=_copy_inputs(flow, spec.inputs, copies),
+        fallback=None if spec.fallback is None else copies[spec.fallback],
+        fallback_of=None if spec.fallback_of is None else copies[spec.fallback_of],
+        map_args=None if spec.map_args is None else {**spec.map_args, "key": step.key},
+        map_inputs=_copy_inputs(flow, spec.map_inputs, copies),
+    )
+
+
+def _copy_inputs(
+    flow: FlowProtocol, inputs: Mapping[str, Value], copies: Mapping[Step, Step]
+) -> dict[str, Value]:
+    return {name: _copy_value(flow, value, copies) for name, value in inputs.items()}
+
+
+def _copy_value(flow: FlowProtocol, value: Value, copies: Mapping[Step, Step]) -> Value:
+    match value:
+        case StepResult():
+            return replace(value, step=copies[value.step])
+        case FirstResult():
+            return FirstResult(tuple(replace(one, step=copies[one.step]) for one in value.inputs))
+        case StepGroup():
+            over = None if value.over is None else copies[value.over]
+            steps = () if over is not None else tuple(copies[one] for one in value)
+            return StepGroup(flow, steps, over=over, mark=value.mark)
+        case _:
+            copied = [_copy_value(flow, one, copies) for one in value]
+            return [one for one in copied if isinstance(one, StepResult | FirstResult)]
+
+
+class FlowMetadata:
+    """The methods of a Flow that describe it; they do not add steps."""
+
+    name: str
+    about: dict[str, Any]
+    _keys: dict[str, Step]
+    _specs: dict[Step, StepSpec]
+
+    @property
+    def returned(self) -> Step | None:
+        """The step whose result the flow returns; None if `returns` was not called."""
+        return self._keys[self.about["returns"]] if self.about["returns"] else None
+
+    def returns(self, step: Step, /) -> None:
+        """Return the result of one step from the flow, instead of a dictionary of results.
+
+        If the step fails, this is the result of its fallback. It is None if the flow succeeds
+        without the step, because that was skipped or its failure was handled. Raises InvalidFlow.
+        """
+        if not isinstance(step, Step):
+            refuse(self.name, "", f"it cannot return {step!r:.60}: give one step, such as a join")
+        check_owner(self, step.key, step)  # type: ignore[arg-type] # a Flow has the rest
+        if self.about["returns"]:
+            refuse(self.name, step.key, f"the flow returns {self.about['returns']!r} already")
+        spec = self._specs[step]
+        if spec.callback_on or spec.map_args is not None:
+            refuse(
+                self.name,
+                step.key,
+                "neither a callback nor a map can be returned: return a join of it",
+            )
+        self.about["returns"] = step.key
+
+    def milestone(self, name: str, /, *, needs: Any, by: datetime | float | None = None) -> None:
+        """Add a milestone, which is reached when some steps have succeeded.
+
+        needs: steps or groups. by: the deadline, an aware datetime or seconds since 1970.
+        """
+        if not isinstance(name, str) or not name.strip():
+            refuse(self.name, "", f"milestone {name!r:.60}: give it a name")
+        if any(one["name"] == name for one in self.about["milestones"]):
+            refuse(self.name, "", f"there is a milestone {name!r} already")
+        keys = [link.step.key for link in links(self, name, needs)]  # type: ignore[arg-type]
+        if not keys:
+            refuse(self.name, "", f"milestone {name!r} needs steps")
+        due = {"by": to_unix_ms(by)} if by is not None else {}
+        self.about["milestones"].append({"name": name, "needs": keys, **due})
+
+
+def new_metadata(name: str, description: Any, labels: Any) -> dict[str, Any]:
+    """The metadata of a new flow. Raises InvalidFlow."""
+    if not isinstance(description, str) or len(description) > ABOUT_MAX:
+        refuse(name, "", f"description: give text of at most {ABOUT_MAX:,} characters")
+    pairs: dict[Any, Any] = dict(labels or {}) if isinstance(labels, Mapping | None) else {0: 0}
+    texts = [text for pair in pairs.items() for text in pair]
+    if not all(isinstance(text, str) for text in texts) or sum(map(len, texts)) > ABOUT_MAX:
+        refuse(name, "", f"labels: give texts by name, at most {ABOUT_MAX:,} characters")
+    return {"description": description, "labels": pairs, "milestones": [], "returns": ""}

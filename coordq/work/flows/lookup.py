@@ -1,17 +1,17 @@
-"""Reads one flow, with or without its steps, and the progress of flows."""
+"""Reads or deletes one flow, and reads its progress, for `client.flows`, plans and the leader."""
 
 from __future__ import annotations
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from dataclasses import replace
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.errors import TaskNotFound
+from coordq.work.flows.calls import delete
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
@@ -72,3 +72,12 @@ async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgres
         progress=reported,
         now_ms=clock.redis_now_ms(),
     )
+
+
+async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:
+    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
+    await get_flow_view(engine, flow_id, steps=False)
+    more = True
+    while more:
+        done = await engine.run(delete(flow_id))
+        more = done.more

@@ -2,8 +2,6 @@
 
 `Flow.plan` creates plans, also for flow files; `calls.py` submits them. A plan is complete and
 valid: it is not checked again.
-
-Raises InvalidFlow, with the name of the flow and the key of the step.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 The registry shows it; balancers and recommendations use it.
 
-The persona of an agent: role, domain, voice and limits, in the form that handlers use.
-
 coordq does nothing with it. A handler may put `ctx.persona.prompt()` before its request to a model,
 or use single fields.
 """
@@ -23,6 +21,8 @@ WEIGHT_MIN: Final = 0.01
 WEIGHT_MAX: Final = 1000.0
 LOAD_MAX: Final = 1_000_000
 STAND_INS_MAX: Final = 8
+
+_FIELDS: Final = ("role", "domain", "voice", "limits", "text")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,9 +108,6 @@ def _check_stand_ins(agent: str, given: Any) -> tuple[str, ...]:
             code="invalid-agent",
         )
     return names
-
-
-_FIELDS: Final = ("role", "domain", "voice", "limits", "text")
 
 
 @dataclass(frozen=True, slots=True)

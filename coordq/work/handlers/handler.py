@@ -31,6 +31,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 A = TypeVar("A")
 
+_DEFAULT_BACKOFF: Final = Backoff()
+
 
 class TaskDecorator(Protocol):
     """The result of `@agent.task(...)`: it removes the context and async from the signature."""
@@ -175,6 +177,3 @@ class Handler:
 
     def __repr__(self) -> str:
         return f"<Handler {self.name} of agent {self.agent.name}>"
-
-
-_DEFAULT_BACKOFF: Final = Backoff()

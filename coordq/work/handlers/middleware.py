@@ -44,6 +44,8 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 _log: Final = logging.getLogger("coordq.middleware")
 
+_ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
+
 
 @dataclass(slots=True)
 class OutgoingTask:
@@ -122,7 +124,6 @@ class Middleware:
 
 
 HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect.isfunction(value))
-_ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
 
 
 class Hooks:

@@ -22,8 +22,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
-from coordq.work.tasks.calls import approvals_and_signals as waits
-from coordq.work.tasks.calls import claim, enqueue, queries
+from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
@@ -393,7 +392,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
         expected_version: the version that the caller saw; another one is a Conflict.
 
-        Raises InvalidInput (invalid-name), InvalidOption, InvalidOption (invalid-time); with
+        Raises InvalidInput (invalid-name), InvalidOption (also invalid-time); with
         `task_id` Conflict, TaskNotFound.
         """
         if isinstance(task_id, EllipsisType):
@@ -476,7 +475,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             more = True
             while more:
                 reply = await self._engine.run(
-                    waits.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                    approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
                 woken, more = woken + reply.woken, reply.more
         return woken

@@ -42,6 +42,8 @@ DURABILITY: Final = ("primary", "replica")
 Seconds = float | int | timedelta
 BatchKey = tuple[bool, bool]
 
+_CACHE_MAX: Final = 1024
+
 
 @dataclass(frozen=True, slots=True)
 class TaskOptions:
@@ -398,9 +400,6 @@ def _limit_slots(options: TaskOptions, unique: str) -> tuple[str, ...]:
 
 def _ms(value: Seconds) -> int:
     return math.ceil(to_seconds("time", value) * 1000)
-
-
-_CACHE_MAX: Final = 1024
 
 
 class TaskTemplateCache:

@@ -9,7 +9,7 @@ from coordq.base.ids import new_id, shard_of
 from coordq.engine.batch_calls import BatchCalls
 from coordq.engine.call import Call
 from coordq.errors import InvalidArguments, InvalidOption
-from coordq.work.tasks.calls import enqueue as enqueue_calls
+from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options import BatchKey, TaskTemplateCache
 from coordq.work.tasks.payload import dump_args
@@ -18,6 +18,8 @@ from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
+
+BATCH_BYTES: Final = 1024 * 1024
 
 
 class TaskBuilder:
@@ -95,9 +97,6 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
     return options_of_item
 
 
-BATCH_BYTES: Final = 1024 * 1024
-
-
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
@@ -138,13 +137,11 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""
-        return enqueue_calls.enqueue(request)
+        return enqueue.enqueue(request)
 
     def many(self, requests: Sequence[TaskRequest]) -> Call[list[EnqueueResult]]:
         """Enqueues tasks of one lane."""
-        return enqueue_calls.enqueue_many(
-            requests, on_full=_shared_mode(requests[0].template.on_full)
-        )
+        return enqueue.enqueue_many(requests, on_full=_shared_mode(requests[0].template.on_full))
 
 
 def _shared_mode(on_full: str) -> str:
@@ -157,4 +154,4 @@ def batch_calls(
 ) -> Iterator[Call[list[EnqueueResult]]]:
     """Makes a call for each batch."""
     for mode, places in batches:
-        yield enqueue_calls.enqueue_many([requests[at] for at in places], on_full=mode)
+        yield enqueue.enqueue_many([requests[at] for at in places], on_full=mode)

@@ -12,9 +12,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidOption
-from coordq.fleet.agents.balancers.latency_histogram import LatencyHistogram
 from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
-from coordq.fleet.agents.balancers.strategies import KINDS, ResponseTime, make_balancer
+from coordq.fleet.agents.balancers.strategies import (
+    KINDS,
+    LatencyHistogram,
+    ResponseTime,
+    make_balancer,
+)
 
 
 @dataclass

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coordq.errors import BulkheadFull
 from coordq.fleet.breakers.bulkhead import AsyncBulkhead, Bulkhead
-from coordq.fleet.breakers.retry_budget import RETRIES_MIN, RETRY_SHARE, WINDOW_S, RetryBudget
+from coordq.fleet.breakers.guard import RETRIES_MIN, RETRY_SHARE, WINDOW_S, RetryBudget
 from tests.waiting import wait_until
 
 STEPS = st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["call", "fail"])), max_size=200)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordq.fleet.routing.index import Index, centroid
+from coordq.fleet.routing.router import Index, centroid
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
 from coordq.fleet.routing.similarity.vector_search import VectorMatrix, whole
 

@@ -7,7 +7,7 @@ import pytest
 from coordq import Client
 from coordq.base.clock import monotonic
 from coordq.errors import BreakerOpen
-from coordq.fleet.topology.operations import TopologyCache
+from coordq.fleet.topology.current import TopologyCache
 from tests.stepping import stepped
 
 

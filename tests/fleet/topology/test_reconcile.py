@@ -17,9 +17,8 @@ from coordq.fleet.topology.adaptive_rules import (
     next_kind,
 )
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.grouping import regroup
 from coordq.fleet.topology.model import Topology
-from coordq.fleet.topology.reconcile import ReconcileState, reconcile, update_members
+from coordq.fleet.topology.reconcile import ReconcileState, reconcile, regroup, update_members
 from coordq.fleet.topology.validate import find_problems
 
 RULES = AdaptiveRules(settle_s=10)

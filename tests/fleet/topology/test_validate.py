@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.graph import find_cycle, make_graph
 from coordq.fleet.topology.model import Pair, Topology, read_topology
-from coordq.fleet.topology.validate import check_topology, find_problems
+from coordq.fleet.topology.validate import check_topology, find_cycle, find_problems, make_graph
 from tests.raising import raises_code
 
 AB = ("a", "b", "c", "d", "e", "f")

@@ -18,7 +18,7 @@ from coordq.errors import (
     ReadOnly,
     TaskNotFound,
 )
-from coordq.work.flows.arguments import to_plan
+from coordq.work.flows.api import to_plan
 from tests.work.manual_worker import claim_task, succeed
 
 

@@ -27,8 +27,8 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.run_outcomes import AgentResolver, OpenRuns, count_runs
 from coordq.fleet.agents.selection import update_directory
+from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
 

@@ -1,10 +1,8 @@
 # Generated from ../selection.py by scripts/generate_sync_client.py: do not edit.
-"""Chooses among agents: recommendations and load balancers, for both clients.
+"""Reads the registry and the breakers of agents, to choose among agents or to ping them.
 
 The breaker of an agent has the subject `agent:<name>`. Only breakers of agents that would be chosen
 are read, and cached for a second, so that a thousand agents do not cost a thousand reads.
-
-Keeps a process's copy of the agent registry up to date.
 """
 
 from __future__ import annotations

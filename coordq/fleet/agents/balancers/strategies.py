@@ -1,23 +1,19 @@
 """The strategies of load balancers, and how one is made by name.
 
-Least connections: picks the agent with the fewest calls for its share.
+Round robin is smooth and weighted: at each pick every candidate gains its share as credit; the one
+with the highest credit is picked, and pays the sum of all shares. With constant shares each gets
+its part of n picks, within about one turn.
 
-Response time: picks the agent that should finish first, by its recent durations.
+Least connections picks the agent with the fewest calls for its share.
 
-Smooth weighted round robin: shares are exact, and turns of one agent are spread evenly.
+Response time picks the agent that should finish first, by a histogram of its recent durations.
+Buckets grow by 5 %, so any quantile is right within 2.5 %, from 10 us to hours, with about 500
+counts. Two histograms alternate: what is older than two windows is forgotten.
 
-At each pick every candidate gains its share as credit; the one with the highest credit is picked,
-and pays the sum of all shares. With constant shares each gets its part of n picks, within about one
-turn.
-
-Power of two choices: takes two random agents and picks the better one, by peak EWMA.
-
-Comparing two is nearly as good as comparing all, and does not send all balancers that have the same
-information to the same agent: see https://doi.org/10.1109/71.963420. Peak EWMA is a moving average
-that rises at once and falls slowly: a slow agent is avoided from its first slow answer on, and
-tried again as that decays.
-
-Makes balancers by name.
+Two choices takes two random agents and picks the better one, by peak EWMA. Comparing two is nearly
+as good as comparing all, and does not send all balancers that have the same information to the same
+agent: see https://doi.org/10.1109/71.963420. Peak EWMA is a moving average that rises at once and
+falls slowly: a slow agent is avoided from its first slow answer on, and tried again as that decays.
 """
 
 from __future__ import annotations
@@ -29,8 +25,19 @@ from typing import Any, ClassVar, Final
 
 from coordq.base import clock
 from coordq.errors import InvalidOption
-from coordq.fleet.agents.balancers.latency_histogram import LatencyHistogram
 from coordq.fleet.agents.balancers.model import WARM_UP_S, Balancer, BalancerCandidate
+
+EXPLORE_EVERY: Final = 20
+"""Every 20th pick takes the agent with the oldest pick: a slow one may be fast again."""
+QUANTILES: Final = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
+DECAY_S: Final = 10.0
+"""After this time without calls a duration counts a third."""
+UNKNOWN_MS: Final = 1e6
+"""The cost of a second call to an agent that has not answered the first one yet."""
+GROWTH: Final = 1.05
+WINDOW_S: Final = 30.0
+SMALLEST_MS: Final = 0.01
+_LOG: Final = math.log(GROWTH)
 
 
 class RoundRobin(Balancer):
@@ -85,11 +92,6 @@ class LeastConnections(RoundRobin):
         ]
         least = min((rank for rank, _ in ranked), default=0.0)
         return self._next_in_turn([one for rank, one in ranked if rank <= least], now)
-
-
-EXPLORE_EVERY: Final = 20
-"""Every 20th pick takes the agent with the oldest pick: a slow one may be fast again."""
-QUANTILES: Final = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
 
 
 class ResponseTime(Balancer):
@@ -159,12 +161,6 @@ class ResponseTime(Balancer):
         self._histograms.pop(name, None)
 
 
-DECAY_S: Final = 10.0
-"""After this time without calls a duration counts a third."""
-UNKNOWN_MS: Final = 1e6
-"""The cost of a second call to an agent that has not answered the first one yet."""
-
-
 class TwoChoices(Balancer):
     """Picks the faster of two random agents."""
 
@@ -228,3 +224,50 @@ def make_balancer(kind: str, **given: Any) -> Balancer:
     except TypeError as error:
         known = "warm_up_s, clock, rng, and quantile of response-time"
         raise InvalidOption(f"A balancer has {known}: {error}.", option="kind") from error
+
+
+class LatencyHistogram:
+    """Durations in milliseconds. Not thread-safe: the owner holds a lock."""
+
+    __slots__ = ("_before", "_cached", "_now", "_since_s", "_window_s")
+
+    def __init__(self, now_s: float, *, window_s: float = WINDOW_S) -> None:
+        self._window_s = window_s
+        self._since_s = now_s
+        self._now: dict[int, int] = {}
+        self._before: dict[int, int] = {}
+        self._cached: dict[float, float] = {}
+
+    def add(self, ms: float, now_s: float) -> None:
+        """Add a duration."""
+        self._rotate(now_s)
+        bucket = math.ceil(math.log(max(ms, SMALLEST_MS) / SMALLEST_MS) / _LOG)
+        self._now[bucket] = self._now.get(bucket, 0) + 1
+        self._cached.clear()
+
+    def quantile(self, share: float, now_s: float) -> float | None:
+        """The longest duration in this share of the cases, 0 to 1; None when it is empty."""
+        self._rotate(now_s)
+        if (known := self._cached.get(share)) is not None:
+            return known
+        counts = dict(self._before)
+        for bucket, amount in self._now.items():
+            counts[bucket] = counts.get(bucket, 0) + amount
+        if not counts:
+            return None
+        rank, seen = share * (sum(counts.values()) - 1), 0
+        for bucket in sorted(counts):
+            seen += counts[bucket]
+            if seen > rank:
+                break
+        # the geometric middle of the bucket: equally far from both bounds by ratio
+        self._cached[share] = SMALLEST_MS * GROWTH ** (bucket - 0.5)
+        return self._cached[share]
+
+    def _rotate(self, now_s: float) -> None:
+        age_s = now_s - self._since_s
+        if age_s < self._window_s:
+            return
+        self._before = self._now if age_s < 2 * self._window_s else {}
+        self._now, self._since_s = {}, now_s
+        self._cached.clear()

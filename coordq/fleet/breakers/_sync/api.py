@@ -12,11 +12,10 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import sleep, time_limit
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
-from coordq.fleet.breakers import cache as breakers
-from coordq.fleet.breakers import calls
+from coordq.fleet.breakers import calls, guard
 from coordq.fleet.breakers.bulkhead import Bulkhead
-from coordq.fleet.breakers.cache import BreakerCache, GuardOptions
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
+from coordq.fleet.breakers.guard import BreakerCache, GuardOptions
 from coordq.fleet.breakers.local_state import LocalBreakerState
 from coordq.fleet.breakers.model import make_thresholds
 from coordq.fleet.supervisor import cache_invalidation
@@ -33,7 +32,6 @@ class Guard:
         self._breakers = breakers
         self._options = options
         self._token = ""
-        self._began_s = 0.0
 
     def __enter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen, BulkheadFull."""
@@ -47,7 +45,6 @@ class Guard:
             if options.concurrency:
                 bulkhead.release()
             raise
-        self._began_s = monotonic()
 
     def __exit__(
         self,
@@ -59,8 +56,7 @@ class Guard:
         options = self._options
         if options.concurrency:
             self._breakers.bulkhead(options.subject).release()
-        took_s = monotonic() - self._began_s
-        self._breakers.end_call(options.subject, options.failed(kind), took_s, self._token)
+        self._breakers.end_call(options.subject, options.failed(kind), self._token)
 
 
 class BreakersAPI(APIBase):
@@ -119,7 +115,7 @@ class BreakersAPI(APIBase):
         Raises the error of the last attempt. Exceptions in `ignore`, BreakerOpen and BulkheadFull
         are not retried.
         """
-        breakers.check_retries(retries, delay)
+        guard.check_retries(retries, delay)
         options = GuardOptions(subject, ignore, concurrency, wait_timeout)
         budget = self.cache.budget(subject)
         budget.count_call(monotonic())
@@ -128,11 +124,11 @@ class BreakersAPI(APIBase):
                 with Guard(self, options):
                     return function()
             except Exception as error:
-                if attempt == retries or isinstance(error, (*ignore, *breakers.NOT_MADE)):
+                if attempt == retries or isinstance(error, (*ignore, *guard.NOT_MADE)):
                     raise
                 if not budget.may_retry(monotonic()):
                     raise
-            sleep(breakers.pause_s(delay, attempt))
+            sleep(guard.pause_s(delay, attempt))
         raise AssertionError
 
     # -- look and change -----------------------------------------------------------------------
@@ -166,9 +162,8 @@ class BreakersAPI(APIBase):
         """Gives a breaker its own thresholds. What is left out has the default.
 
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
-        calls and the share `failure_rate` (0.5) have failed, or the share `slow_rate` (0.8) took
-        longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
-        calls. Raises InvalidInput (invalid-breaker, invalid-name).
+        calls and the share `failure_rate` (0.5) have failed. After `recovery` (30 s) it tries
+        `probes` (3) calls. Raises InvalidInput (invalid-breaker, invalid-name).
         """
         return self._set_thresholds(subject, thresholds)
 
@@ -239,7 +234,6 @@ class BreakersAPI(APIBase):
         self,
         subject: str,
         failed: bool | None,  # noqa: FBT001
-        took_s: float,
         token: str,
     ) -> None:
         """Counts a call that has ended. failed: None if that says nothing about the subject."""
@@ -247,12 +241,10 @@ class BreakersAPI(APIBase):
         with self.cache.lock:
             now = False
             if failed is not None:
-                now = state.count_call(failed=failed, took_s=took_s, now_s=monotonic())
+                now = state.count_call(failed=failed, now_s=monotonic())
             if not (now or token):
                 return
-            outcome = "none" if failed is None else "good"
-            if failed or (failed is not None and state.is_slow(took_s)):
-                outcome = "bad"
+            outcome = "none" if failed is None else "bad" if failed else "good"
             report = state.take_report(token, outcome if token else "none")
         self._report(state, report)
 

@@ -1,5 +1,5 @@
 # Generated from ../routed_send.py by scripts/generate_sync_client.py: do not edit.
-"""Sends a message to the agents that a text concerns, for both clients.
+"""Sends a message to the agents that a text concerns.
 
 The client makes a routing decision and runs `send_to_nearest`, until the message was sent to enough
 agents or nobody is left. Agents that cannot receive it are skipped, with the reason.
@@ -23,7 +23,7 @@ from coordq.fleet.topology.access import AccessView
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.publishing import PublishResult
-    from coordq.fleet.routing._sync.routing_context import RoutingContext
+    from coordq.fleet.routing._sync.api import RoutingContext
     from coordq.fleet.routing.model import RouteCandidate, RouteDecision
 
 

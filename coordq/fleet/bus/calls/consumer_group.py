@@ -31,6 +31,13 @@ _FIELDS: Final = {
 }
 """The field of each option, in the order in which they are stored."""
 
+LEASE_S: Final = 30.0
+"""How long the reservation of a crashed consumer lasts."""
+CHANNELS_MAX: Final = 64
+"""Channels in one call."""
+NOTHING, UNREAD, LATER = 0, 1, 2
+"""What a channel still has for the group, see lua/bus/acquire_exclusive_consumer.lua."""
+
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroup(JSONFields):
@@ -155,14 +162,6 @@ def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Ca
 def unsubscribe(shard: int, name: str) -> Call[bool]:
     """Remove a group on one shard; False if it does not exist. `sweep` releases its messages."""
     return Call("bus/unsubscribe", shard, (name,), lambda reply: reply == 1)
-
-
-LEASE_S: Final = 30.0
-"""How long the reservation of a crashed consumer lasts."""
-CHANNELS_MAX: Final = 64
-"""Channels in one call."""
-NOTHING, UNREAD, LATER = 0, 1, 2
-"""What a channel still has for the group, see lua/bus/acquire_exclusive_consumer.lua."""
 
 
 class ExclusiveConsumerReply(NamedTuple):

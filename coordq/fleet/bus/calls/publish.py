@@ -23,6 +23,8 @@ UNKNOWN: Final = -1
 ONCE: Final = "!"
 """Prefix of a nonce that Redis remembers for five minutes, for messages with `once=True`."""
 
+KINDS: Final = ("part", "last", "error")
+
 
 class PublishReply(NamedTuple):
     """The result for one message."""
@@ -83,9 +85,6 @@ def find_channel_cycle(source: str, target: str) -> Call[bool]:
 def expire_nonces(shard: int, owners: Sequence[str]) -> Call[int]:
     """Let the nonces of up to 500 handled messages expire in five minutes."""
     return Call("bus/expire_nonces", shard, tuple(owners), int)
-
-
-KINDS: Final = ("part", "last", "error")
 
 
 class Reply(NamedTuple):

@@ -15,6 +15,16 @@ from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
 from coordq.fleet.bus.channel import check_channel
 from coordq.work.handlers.topics import check_pattern
 
+_COUNT_FIELDS = (
+    *("critical", "normal", "low", "bytes", "max_entries", "max_bytes"),
+    *("published", "handled"),
+)
+FIGURES = ("taken", "again", "handled", "nacked", "dead", "dropped")
+NAMED_MAX: Final = 10
+"""How many groups an error message lists at most."""
+ENTRIES_MAX: Final = 100_000_000
+BYTES_MAX: Final = 2**40
+
 
 @dataclass(frozen=True, slots=True)
 class ChannelView(JSONFields):
@@ -76,13 +86,6 @@ class GroupView(JSONFields):
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""
         return {**self.group.to_json(), **JSONFields.to_json(self), **self.counters}
-
-
-_COUNT_FIELDS = (
-    *("critical", "normal", "low", "bytes", "max_entries", "max_bytes"),
-    *("published", "handled"),
-)
-FIGURES = ("taken", "again", "handled", "nacked", "dead", "dropped")
 
 
 def list_channels(
@@ -158,10 +161,6 @@ def merge_groups(views: Iterable[GroupView]) -> list[GroupView]:
             consumers,
         )
     return [merged[name] for name in sorted(merged)]
-
-
-NAMED_MAX: Final = 10
-"""How many groups an error message lists at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,10 +254,6 @@ def check_delivered(report: DeliveryReport) -> None:
             id=report.id,
             missing=list(report.missing),
         )
-
-
-ENTRIES_MAX: Final = 100_000_000
-BYTES_MAX: Final = 2**40
 
 
 class ChannelCapacity(NamedTuple):

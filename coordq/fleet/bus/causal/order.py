@@ -1,4 +1,4 @@
-"""Causal order of messages, for publishers and consumers, shared by both clients."""
+"""Causal order of messages, for publishers and consumers."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.call import Call, chunks
-from coordq.fleet.bus.dead_letters import calls as bus_dead_letters
+from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
 
@@ -28,9 +28,7 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
             before, kept = "+", 0
             while kept < limit:
                 page = await self._engine.run(
-                    bus_dead_letters.list_dead_letters(
-                        shard, before, limit=bus_dead_letters.PAGE_MAX
-                    )
+                    calls.list_dead_letters(shard, before, limit=calls.PAGE_MAX)
                 )
                 fit = [
                     letter
@@ -39,7 +37,7 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
                 ]
                 found += fit
                 kept += len(fit)
-                if len(page) < bus_dead_letters.PAGE_MAX:
+                if len(page) < calls.PAGE_MAX:
                     break
                 before = page[-1].id.partition("/")[2]
         found.sort(key=lambda letter: -letter.at_ms)
@@ -49,20 +47,18 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
         """Delivers dead letters again, each to the group that gave it up. Returns their number."""
         return await self._all_of(
             ids,
-            lambda shard, page: bus_dead_letters.requeue_dead_letters(
-                shard, page, nonce=uuid4().hex
-            ),
+            lambda shard, page: calls.requeue_dead_letters(shard, page, nonce=uuid4().hex),
         )
 
     async def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns their number."""
-        return await self._all_of(ids, bus_dead_letters.purge_dead_letters)
+        return await self._all_of(ids, calls.purge_dead_letters)
 
     async def _all_of(
         self, ids: Sequence[str], make: Callable[[int, Sequence[str]], Call[int]]
     ) -> int:
         done = 0
-        for shard, entries in bus_dead_letters.by_shard(ids, self._shards).items():
+        for shard, entries in calls.by_shard(ids, self._shards).items():
             for page in chunks(entries):
                 amount = await self._engine.run(make(shard, page))
                 done += amount

@@ -20,7 +20,7 @@ from coordq.errors import CoordqError
 from coordq.fleet.agents.calls import read_stand_ins, resolve_stand_ins
 from coordq.fleet.bus.channel import mailbox
 from coordq.fleet.bus.model import Message
-from coordq.fleet.topology.operations import TopologyCache
+from coordq.fleet.topology.current import TopologyCache
 
 CHECK_S: Final = 2.0
 """How soon a stand-in begins to read the mailbox of an absent agent."""

@@ -19,7 +19,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.errors import CoordqError
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import ListenerLimits, extend_visibility
 from coordq.fleet.bus.subscriptions.prefetch_buffer import EVENTS_EVERY_S
@@ -114,8 +114,8 @@ class WakeupWaiter:
     async def _watch(self, connection: DedicatedConnection, names: Sequence[str]) -> None:
         root = keys.root(self._engine.namespace, self._shard)
         limits = {group: self._room_of(group) for group in names}
-        markers = {bu_keys.marker(root, name).encode(): name for name in _markers(limits)}
-        interrupt = bu_keys.marker(root, f"|{self._consumer}")
+        markers = {bus_keys.marker(root, name).encode(): name for name in _markers(limits)}
+        interrupt = bus_keys.marker(root, f"|{self._consumer}")
         block_s = EVENTS_EVERY_S if self._reads_events else self._block_s
         while True:
             await self._enabled.wait()
@@ -161,9 +161,9 @@ class WakeupWaiter:
             await connection.run(extend_visibility(self._shard, self._consumer, ()))
             self._last_contact_s = clock.monotonic()
         some = [
-            key(root, name) for name in names for key in (bu_keys.unread_index, bu_keys.in_flight)
+            key(root, name) for name in names for key in (bus_keys.unread_index, bus_keys.in_flight)
         ]
-        groups = ("HMGET", bu_keys.groups(root), *self._names)
+        groups = ("HMGET", bus_keys.groups(root), *self._names)
         replies = await connection.attempt(groups, ("EXISTS", *some))
         return replies is None or None in replies[0] or replies[1] > 0
 

@@ -21,7 +21,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call
 from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
@@ -32,8 +32,7 @@ from coordq.fleet.bus.cycle_detector import CycleDetector
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.operations import add_group, publish_messages
 from coordq.fleet.bus.request_reply import ReplyCollector
-from coordq.fleet.bus.sessions import arguments
-from coordq.fleet.bus.sessions import calls as session_calls
+from coordq.fleet.bus.sessions import arguments, calls
 from coordq.fleet.bus.sessions.arguments import (
     Participants,
     SessionSpeaker,
@@ -104,7 +103,7 @@ class AsyncSession(AsyncAPIBase):
     ) -> SentTurn:
         """Sends the next turn."""
         speaker_name(self._speaker)
-        if kind in session_calls.SYSTEM:
+        if kind in calls.SYSTEM:
             raise InvalidInput(
                 f"kind={kind!r} is reserved for the session's own notices.", code="invalid-message"
             )
@@ -119,7 +118,7 @@ class AsyncSession(AsyncAPIBase):
         made = encode_message(f"~{self.id}", body, id=message_id, **header)
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
         return await self._engine.run(
-            session_calls.append_turn(
+            calls.append_turn(
                 self.id,
                 self.agent,
                 made,
@@ -136,7 +135,7 @@ class AsyncSession(AsyncAPIBase):
 
         on_part: is called with each part of an answer that is sent in parts.
 
-        Raises WaitTimeout, AskFailed, AskFailed (question-cycle) in a listener for which `to` waits
+        Raises WaitTimeout, AskFailed, also with question-cycle in a listener for which `to` waits
         itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = arguments.positive_seconds("timeout", timeout)
@@ -145,7 +144,7 @@ class AsyncSession(AsyncAPIBase):
         sent = await self._say(body, kind="ask", to=[to], reply=True, **hop)
         collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
         shard = shard_of(self.id)
-        key = bu_keys.replies(keys.root(self._namespace, shard), sent.id)
+        key = bus_keys.replies(keys.root(self._namespace, shard), sent.id)
         deadline, after, read = monotonic() + limit_s, "0", sent.turn
         with waiting():
             while True:
@@ -203,14 +202,13 @@ class AsyncSession(AsyncAPIBase):
                 return await self._say(body, kind=kind, expected_turn=2**31, nonce=nonce)
         while True:
             view, turns = await self._engine.run(
-                session_calls.get_session(self.id, after=offer - 1, limit=session_calls.PAGE)
+                calls.get_session(self.id, after=offer - 1, limit=calls.PAGE)
             )
             last = turns[-1].number if turns else view.last_turn
             _check_offer(self._speaker, offer, turns)
             if last < view.last_turn:
                 raise Conflict(
-                    f"More than {session_calls.PAGE} turns came after offer {offer}: make a new "
-                    "one.",
+                    f"More than {calls.PAGE} turns came after offer {offer}: make a new one.",
                     id=self.id,
                 )
             try:
@@ -248,9 +246,7 @@ class AsyncSession(AsyncAPIBase):
             check_name("role", role)
         await self.get()  # raises session-not-found before a mailbox is created
         await add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
-        call = session_calls.update_participants(
-            self.id, "j", self.agent, role=role, history=history
-        )
+        call = calls.update_participants(self.id, "j", self.agent, role=role, history=history)
         return await _open_or_join(self._engine, call)
 
     async def invite(self, name: str, /, *, role: str = "") -> int:
@@ -261,9 +257,7 @@ class AsyncSession(AsyncAPIBase):
         check_name("agent", name)
         if role:
             check_name("role", role)
-        turn = await self._engine.run(
-            session_calls.update_participants(self.id, "i", name, role=role)
-        )
+        turn = await self._engine.run(calls.update_participants(self.id, "i", name, role=role))
         view = await self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
         letter = publishing.new_message(
@@ -279,30 +273,26 @@ class AsyncSession(AsyncAPIBase):
         (not-participant), InvalidOption.
         """
         return await self._engine.run(
-            session_calls.update_participants(self.id, "l", speaker_name(self._speaker))
+            calls.update_participants(self.id, "l", speaker_name(self._speaker))
         )
 
     async def close(self, reason: str = "closed") -> None:
         """Closes the session for all. Its turns are still delivered, and kept for a while."""
-        await self._engine.run(session_calls.close(self.id, reason))
+        await self._engine.run(calls.close(self.id, reason))
 
     # -- read ----------------------------------------------------------------------------------
 
     async def get(self) -> SessionView:
         """Returns the session as it is now. Raises NotFound (session-not-found)."""
-        view, _ = await self._engine.run(session_calls.get_session(self.id))
+        view, _ = await self._engine.run(calls.get_session(self.id))
         return view
 
     async def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
         """Returns the turns after number `after`, in order. Raises NotFound (session-not-found)."""
         found: list[Turn] = []
         while limit is None or len(found) < limit:
-            want = (
-                session_calls.PAGE if limit is None else min(session_calls.PAGE, limit - len(found))
-            )
-            view, page = await self._engine.run(
-                session_calls.get_session(self.id, after=after, limit=want)
-            )
+            want = calls.PAGE if limit is None else min(calls.PAGE, limit - len(found))
+            view, page = await self._engine.run(calls.get_session(self.id, after=after, limit=want))
             found += page
             if len(page) < want or page[-1].number >= view.last_turn:
                 break
@@ -328,10 +318,10 @@ class AsyncSession(AsyncAPIBase):
     async def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
         """Waits for the turns after a number. Returns them, and whether more may come."""
         shard = shard_of(self.id)
-        key = bu_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        key = bus_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
         while True:
             view, turns = await self._engine.run(
-                session_calls.get_session(self.id, after=after, limit=session_calls.PAGE)
+                calls.get_session(self.id, after=after, limit=calls.PAGE)
             )
             ended = view.state != "open"
             if turns or ended:
@@ -355,11 +345,11 @@ class AsyncSessionsAPI(AsyncAPIBase):
         participants: Participants = (),
         agent: str = "",
         order: str = "free",
-        max_turns: int = session_calls.TURNS,
-        max_bytes: int = session_calls.BYTES,
-        max_participants: int = session_calls.PEOPLE,
-        idle_timeout: float | timedelta = session_calls.IDLE_S,
-        retention: float | timedelta = session_calls.KEPT_S,
+        max_turns: int = calls.TURNS,
+        max_bytes: int = calls.BYTES,
+        max_participants: int = calls.PEOPLE,
+        idle_timeout: float | timedelta = calls.IDLE_S,
+        retention: float | timedelta = calls.KEPT_S,
         deadline: float | timedelta = 0,
         id: str | None = None,  # noqa: A002 - that is what it is
     ) -> AsyncSession:
@@ -397,7 +387,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
             await add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
         await _open_or_join(
             self._engine,
-            session_calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
+            calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
         )
         return AsyncSession(self._engine, speaker)
 
@@ -422,13 +412,13 @@ class AsyncSessionsAPI(AsyncAPIBase):
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
-                want = min(session_calls.PAGE, limit - offset)
+                want = min(calls.PAGE, limit - offset)
                 page = await self._engine.run(
-                    session_calls.list_sessions(shard, agent, offset=offset, limit=want)
+                    calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
                 found += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
-                if len(page) < session_calls.PAGE:
+                if len(page) < calls.PAGE:
                     break
         found.sort(key=lambda view: (-view.updated_ms, view.id))
         return found[:limit]
@@ -475,5 +465,5 @@ async def _open_or_join(engine: AsyncEngine, call: Call[T]) -> T:
                 raise
         else:
             return result
-        page = await engine.run(session_calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
+        page = await engine.run(calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
         more = page.more or page.closed > 0

@@ -15,7 +15,7 @@ from coordq.base.number_validation import whole
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput, InvalidOption, NotFound
 from coordq.fleet.bus.model import Message
-from coordq.fleet.bus.sessions import calls as session_calls
+from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.calls import SentTurn, SessionRules
 from coordq.fleet.bus.sessions.model import Turn
 from coordq.work.tasks.options import to_seconds
@@ -68,17 +68,17 @@ def check_session(session_id: object) -> str:
 def rules(**given: Any) -> SessionRules:
     """Builds the rules of a session. Raises InvalidOption."""
     order = given["order"]
-    if order not in session_calls.ORDERS:
+    if order not in calls.ORDERS:
         raise InvalidOption(
-            f"order={order!r}: use one of {', '.join(session_calls.ORDERS)}.", option="order"
+            f"order={order!r}: use one of {', '.join(calls.ORDERS)}.", option="order"
         )
     spans = {name: to_seconds(name, given[name]) for name in ("idle", "keep", "deadline")}
     return SessionRules(
         order=order,
-        max_turns=whole("turns", given["turns"], 1, session_calls.TURNS_MAX),
-        max_bytes=whole("max_bytes", given["max_bytes"], 1, session_calls.BYTES_MAX),
-        max_participants=whole("max_people", given["max_people"], 1, session_calls.PEOPLE_MAX),
-        idle_s=spans["idle"] or session_calls.IDLE_S,
+        max_turns=whole("turns", given["turns"], 1, calls.TURNS_MAX),
+        max_bytes=whole("max_bytes", given["max_bytes"], 1, calls.BYTES_MAX),
+        max_participants=whole("max_people", given["max_people"], 1, calls.PEOPLE_MAX),
+        idle_s=spans["idle"] or calls.IDLE_S,
         kept_s=spans["keep"],
         deadline_s=spans["deadline"],
     )
@@ -112,7 +112,7 @@ def answer(speaker: SessionSpeaker, question: Turn, body: Any) -> Call[SentTurn]
             "Use `say` to add something.",
             code="invalid-message",
         )
-    return session_calls.answer(question.message, body, name)
+    return calls.answer(question.message, body, name)
 
 
 def positive_seconds(option: str, value: float | timedelta) -> float:

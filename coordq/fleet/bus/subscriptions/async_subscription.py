@@ -17,7 +17,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.errors import CoordqError
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import extend_visibility
 from coordq.fleet.bus.delivery import AsyncDelivery
@@ -167,7 +167,7 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def _watch(self, shard: int) -> None:
         """Wakes the callers of `receive` when a shard may have a message."""
-        key = bu_keys.marker(keys.root(self._namespace, shard), self.group.name)
+        key = bus_keys.marker(keys.root(self._namespace, shard), self.group.name)
         words = ("BZPOPMIN", key, blocking(BLOCK_S))
         with suppress(CoordqError):  # the next fetch meets the same error, and raises it
             while not await self._engine.execute(shard, *words, timeout_s=BLOCK_S):

@@ -1,4 +1,4 @@
-"""A subscription as a member of its consumer group, shared by both clients."""
+"""A subscription as a member of its consumer group."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

@@ -1,4 +1,4 @@
-"""Messages that a consumer has fetched and not delivered yet, shared by both clients."""
+"""Messages that a consumer has fetched and not delivered yet."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

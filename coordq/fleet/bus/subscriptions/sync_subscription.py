@@ -18,7 +18,7 @@ from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus._sync.delivery import Delivery
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import extend_visibility
@@ -143,7 +143,7 @@ class Subscription(APIBase):
         self._blocking_shard = (self._blocking_shard + 1) % self._shards
         block_s = max(0.001, wait_s / self._shards)
         root = keys.root(self._namespace, self._blocking_shard)
-        words = ("BZPOPMIN", bu_keys.marker(root, self.group.name), blocking(block_s))
+        words = ("BZPOPMIN", bus_keys.marker(root, self.group.name), blocking(block_s))
         self._engine.execute(self._blocking_shard, *words, timeout_s=block_s)
 
     # -- acknowledge ---------------------------------------------------------------------------

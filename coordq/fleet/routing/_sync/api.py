@@ -4,22 +4,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from threading import Lock
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.fleet.agents import arguments
 from coordq.fleet.agents._sync import selection
-from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents._sync.selection import BreakerSnapshot, update_directory
 from coordq.fleet.agents.balancers._sync.api import LoadBalancer
-from coordq.fleet.agents.directory import Directory
-from coordq.fleet.routing._sync.routing_context import RoutingContext
+from coordq.fleet.agents.directory import Directory, make_query
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.fleet.routing.cache import RouteCacheStats
     from coordq.fleet.routing.model import Route, RouteDecision
+    from coordq.fleet.routing.registry_router import RegistryRouter
 
 R = TypeVar("R")
 
@@ -109,7 +109,7 @@ class RoutingAPI(APIBase):
         """
         from coordq.fleet.agents.balancers.strategies import make_balancer
 
-        query = arguments.make_query(
+        query = make_query(
             role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
         )
         balancer = make_balancer(kind, **options)
@@ -133,3 +133,26 @@ class RoutingAPI(APIBase):
     def _compute(self, function: Callable[[], R]) -> R:
         """Calls an embedder, in a thread if it may take long."""
         return function() if self.context.router.is_quick else run_in_thread(function)
+
+
+class RoutingContext:
+    """The directory, breakers and router that `client.routing` and `client.bus` share.
+
+    Thread-safe.
+    """
+
+    def __init__(self, engine: Engine, directory: Directory) -> None:
+        self.directory = directory
+        self.breakers = BreakerSnapshot(engine)
+        self._lock = Lock()
+        self._router: RegistryRouter | None = None
+
+    @property
+    def router(self) -> RegistryRouter:
+        """The router, made with its first use: others do not import what it needs."""
+        from coordq.fleet.routing.registry_router import RegistryRouter
+
+        with self._lock:
+            if self._router is None:
+                self._router = RegistryRouter(self.directory)
+            return self._router

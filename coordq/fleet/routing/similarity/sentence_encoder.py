@@ -37,6 +37,10 @@ PROMPT: Final = "I need help with this: "
 FILES: Final = ("config.json", "tokenizer.json", "model.safetensors")
 _PACKAGES: Final = ("huggingface_hub", "onnx", "onnxruntime", "safetensors", "tokenizers")
 
+_WEIGHT: Final = re.compile(r"\[([\w.]+\.(?:weight|bias))\]")
+_BUCKET_STARTS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 23, 32, 46, 64, 91)
+"""MPNet sorts the distances between tokens into 16 buckets for each direction."""
+
 
 def installed() -> bool:
     """Whether the extra is installed."""
@@ -183,9 +187,6 @@ _PARTS: Final = {
     "second_norm": ("output.LayerNorm", "output.LayerNorm"),
 }
 """The names of a layer's weights: in BERT, in MPNet."""
-_WEIGHT: Final = re.compile(r"\[([\w.]+\.(?:weight|bias))\]")
-_BUCKET_STARTS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 23, 32, 46, 64, 91)
-"""MPNet sorts the distances between tokens into 16 buckets for each direction."""
 
 
 class Transformer:

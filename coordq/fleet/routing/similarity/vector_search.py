@@ -1,13 +1,11 @@
-"""A matrix of vectors that are compared with one, with exact scores.
+"""Compares one vector with many, with exact scores, and finds the similar ones.
 
 Vectors are stored as whole numbers of length `SCALE`. Their products stay below 2**24, so every sum
 is exact in a float32, in any order: the scores do not depend on the order in which vectors were
 added. The error of a cosine is about 0.0001, to which it is rounded.
 
-Finds similar vectors without comparing most of the others.
-
-Vectors are divided into blocks. A block adds at most the product of its two lengths to a scalar
-product, so the lengths of all blocks, an eighth of the numbers, give an upper bound of the
+A search divides vectors into blocks. A block adds at most the product of its two lengths to a
+scalar product, so the lengths of all blocks, an eighth of the numbers, give an upper bound of the
 similarity. Different words are in different blocks: with the lexical embedder one or two of a
 thousand vectors remain to be compared. The result is exact.
 """
@@ -28,6 +26,15 @@ DIGITS: Final = 4
 _ONE: Final = 10.0**DIGITS
 _INITIAL_ROWS: Final = 64
 """The initial number of rows; it doubles."""
+
+BLOCK: Final = 8
+"""Numbers per block."""
+_SHORT: Final = 256
+"""Shorter vectors are compared directly, which is as fast."""
+_SINGLE_MAX: Final = 8
+"""When more remain, all are compared at once, which is faster than one by one."""
+_TOLERANCE: Final = 10.0**-DIGITS
+"""More than the rounding error of scores."""
 
 
 class VectorMatrix:
@@ -130,16 +137,6 @@ def whole(vector: Matrix) -> tuple[Matrix, float]:
     np.rint(wide, out=wide)
     square = float((wide * wide).sum())
     return wide.astype(np.float32), square**-0.5
-
-
-BLOCK: Final = 8
-"""Numbers per block."""
-_SHORT: Final = 256
-"""Shorter vectors are compared directly, which is as fast."""
-_SINGLE_MAX: Final = 8
-"""When more remain, all are compared at once, which is faster than one by one."""
-_TOLERANCE: Final = 10.0**-DIGITS
-"""More than the rounding error of scores."""
 
 
 class VectorSearch(VectorMatrix):

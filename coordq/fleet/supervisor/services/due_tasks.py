@@ -16,6 +16,9 @@ from coordq.work.tasks.calls.maintenance import promote_due
 IDLE_S: Final = 1.0
 """It checks at least so often, for tasks that were scheduled after the last check."""
 
+LIMIT: Final = 200
+_log = logging.getLogger("coordq.supervisor")
+
 
 class Promoter(ShardService):
     """Promotes due tasks. Claims do so as well; this service also does it without a free worker."""
@@ -31,11 +34,6 @@ class Promoter(ShardService):
             async with asyncio.timeout(IDLE_S):
                 await flush_outboxes(term.engine, shard)
         return IDLE_S if done.due_in_ms is None else min(IDLE_S, done.due_in_ms / 1000)
-
-
-LIMIT: Final = 200
-
-_log = logging.getLogger("coordq.supervisor")
 
 
 class Reclaimer(ShardService):

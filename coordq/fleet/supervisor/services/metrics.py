@@ -20,6 +20,8 @@ REPORT_TTL_MS: Final = 15_000
 PAGE: Final = 200
 """How many workers are read in one call."""
 
+STATS_TTL_MS: Final = 30_000
+
 
 class MetricsAggregator(LeaderService):
     """Reads the counters every five seconds, by plain commands: no script makes others wait."""
@@ -72,9 +74,6 @@ async def _worker_infos(term: LeadershipTerm) -> dict[str, dict[str, Any]]:
             if info := parse_object(text or b""):
                 infos[name] = info
     return infos
-
-
-STATS_TTL_MS: Final = 30_000
 
 
 class ServiceStats(LeaderService):

@@ -3,7 +3,7 @@
 Its conclusions are stored in the member list, so the next leader continues from there. A round that
 fails is made up for by the next: changes and events are kept until Redis has taken them.
 
-Counts what queues have done while part of the fleet was cut off: before, and after.
+The counters of the queues are read before and after a partition, to report what was done meanwhile.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ SERVER_S: Final = 30.0
 GAP_MS: Final = 1000
 AGAIN_S: Final = 0.01
 RETRY_S: Final = 0.2
+
+PAGE: Final = 1000
 
 
 class WorkerMonitor(LeaderService):
@@ -231,9 +233,6 @@ class WorkerMonitor(LeaderService):
         for kind, _, _ in self._events:
             self.counts[kind.replace("-", "_")] += 1
         self._events = []
-
-
-PAGE: Final = 1000
 
 
 async def read_counters(term: LeadershipTerm) -> CounterSnapshot:

@@ -14,9 +14,8 @@ from coordq.errors import InvalidOption, NotFound
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.supervisor import cache_invalidation
-from coordq.fleet.topology import calls as store
-from coordq.fleet.topology._sync import operations
-from coordq.fleet.topology._sync import operations as topology
+from coordq.fleet.topology import calls
+from coordq.fleet.topology._sync import current
 from coordq.fleet.topology.access import AccessDecision, AccessView
 from coordq.fleet.topology.calls import TopologyVersion
 from coordq.fleet.topology.diff import TopologyDiff, compare
@@ -38,7 +37,7 @@ class TopologyAPI(APIBase):
         super().__init__(engine)
         self._store = store
         self._directory = directory
-        self._cache = topology.TopologyCache(engine)
+        self._cache = current.TopologyCache(engine)
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
@@ -64,8 +63,8 @@ class TopologyAPI(APIBase):
         expected_version: the version that must be set now; 0 for none.
         by, reason: for the event and the history.
         Other options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
-        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
-        `non_members`, `in_flight` and `adapt`. See coordq.Topology.
+        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
+        `in_flight` and `adapt`. See coordq.Topology.
 
         Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
         (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without
@@ -85,7 +84,7 @@ class TopologyAPI(APIBase):
 
     def get(self) -> TopologyVersion:
         """Returns the topology; version 0 if none was ever set. Raises UnrecognizedData."""
-        found = self._engine.run(store.get_topology())
+        found = self._engine.run(calls.get_topology())
         assert found is not None
         return found
 
@@ -96,7 +95,7 @@ class TopologyAPI(APIBase):
 
     def history(self) -> tuple[TopologyVersion, ...]:
         """Returns the last 32 versions, newest first."""
-        return self._engine.run(store.get_history())
+        return self._engine.run(calls.get_history())
 
     def restore(
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
@@ -126,7 +125,7 @@ class TopologyAPI(APIBase):
         _check_arguments(expected_version, by, reason)
         return self._replace(None, expected_version, by, reason)
 
-    def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
+    def view(self, *, max_age: float = current.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
 
         It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched
@@ -148,7 +147,7 @@ class TopologyAPI(APIBase):
         self, topology: Topology | None, expected_version: int | None, by: str, reason: str
     ) -> TopologyVersion:
         with cache_invalidation.TOPOLOGY.changing():
-            operations.set_topology(
+            current.set_topology(
                 self._engine,
                 self._store,
                 topology,

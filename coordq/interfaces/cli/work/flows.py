@@ -161,7 +161,7 @@ def flow_graph(
     if is_id(flow):
         drawing = cli.client.flows.graph(flow, format=format)
     else:
-        from coordq.work.flows.arguments import render
+        from coordq.work.flows.api import render
         from coordq.work.flows.render.graph import graph_of_plan
 
         drawing = render(graph_of_plan(_read(Path(flow), set).plan()), format)

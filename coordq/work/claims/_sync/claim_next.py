@@ -1,11 +1,9 @@
 # Generated from ../claim_next.py by scripts/generate_sync_client.py: do not edit.
-"""Claims the next task that fits an agent outside workers.
+"""Claims the next task that fits an agent outside workers, and finds such agents at work.
 
 Redis chooses the task, by the same script as for workers, so claimants never compete for one. A
 fleet may have no worker or supervisor, so a claimant also does what tasks need of them: it takes
 back expired claims, promotes what is due, and runs the built-in steps of flows.
-
-Finds the agents outside workers that are at work, for statistics and explanations.
 """
 
 from __future__ import annotations
@@ -91,6 +89,8 @@ ROUNDS_MAX: Final = 100
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
+
+ACTIVE_MS: Final = 60_000
 
 
 def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> HeldClaim | None:
@@ -255,9 +255,6 @@ def with_inputs(engine: Engine, claim: Claim) -> Claim:
         raise
     except READ_ERRORS as error:
         raise unrecognized_record(claim.id) from error
-
-
-ACTIVE_MS: Final = 60_000
 
 
 def external_holders(engine: Engine) -> list[str]:

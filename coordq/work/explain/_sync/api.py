@@ -1,5 +1,5 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""Explains why a task is not running, for both clients."""
+"""Explains why a task is not running."""
 
 from __future__ import annotations
 

@@ -18,32 +18,38 @@ from coordq.engine.sync_concurrency import per_loop
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     CoordqError,
+    FlowFailed,
     InvalidFlow,
     InvalidOption,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
 )
-from coordq.work.flows import arguments as flows
 from coordq.work.flows import calls
-from coordq.work.flows._sync.deletion import delete_flow
-from coordq.work.flows._sync.lookup import get_flow_view
-from coordq.work.flows.arguments import flow_failed, render, to_plan
+from coordq.work.flows._sync.lookup import delete_flow, get_flow_view
 from coordq.work.flows.model import CALLBACKS_MAX, Edge, FlowPlan
-from coordq.work.flows.status import calls as statu_calls
+from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
+from coordq.work.flows.status.causes import causing_steps
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
-from coordq.work.tasks.calls import queries as task_queries
+from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
+from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
+from coordq.work.tasks.shards.placement import shard_of_flow
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
+    from coordq.work.flows.render.graph import Graph
     from coordq.work.flows.status.progress import FlowProgress
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
+
+FLOWS: Final[CompletionKind[str]] = CompletionKind(
+    "flow", status_calls.notify_on_completion, status_calls.read_completion, at_once=1
+)
 
 
 class FlowHandle:
@@ -52,8 +58,7 @@ class FlowHandle:
     __slots__ = ("_flows", "created", "id")
 
     def __init__(self, flows: FlowsAPI, flow_id: str, *, created: bool = True) -> None:
-        self._flows = flows
-        self.id = flow_id
+        self._flows = self.id = flow_id
         self.created = created
         """False when `plan.start` found that its item had this flow already."""
 
@@ -98,8 +103,8 @@ class FlowsAPI(APIBase):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        self._completions = per_loop(lambda: CompletionWaiter(engine, flows.FLOWS))
-        self._poller = FlowPoller(engine, flows.FLOWS)
+        self._completions = per_loop(lambda: CompletionWaiter(engine, FLOWS))
+        self._poller = FlowPoller(engine, FLOWS)
 
     def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -143,7 +148,7 @@ class FlowsAPI(APIBase):
             try:
                 self._completions.get().wait(flow_id, left_s)
             except WaitTimeout:  # it names what was left of the timeout
-                raise flows.FLOWS.too_late(flow_id, limit or 0) from None
+                raise FLOWS.too_late(flow_id, limit or 0) from None
             found = self._results(flow_id)
             if found is not None:  # else the flow was retried meanwhile
                 return found[0]
@@ -167,7 +172,7 @@ class FlowsAPI(APIBase):
         }
         found: dict[str, Any] = {}
         for ids in chunks(list(wanted.values())):
-            tasks = self._engine.run(task_queries.notify_on_completion(ids))
+            tasks = self._engine.run(queries.notify_on_completion(ids))
             found |= {task.id: task.result for task in tasks if task is not None}
         return ({key: found.get(task_id) for key, task_id in wanted.items()},)
 
@@ -191,7 +196,7 @@ class FlowsAPI(APIBase):
             fitting: list[FlowView] = []
             offset, looked_at = 0, 1
             while looked_at and len(fitting) < limit:
-                page = self._engine.run(statu_calls.list_flows(shard, offset=offset))
+                page = self._engine.run(status_calls.list_flows(shard, offset=offset))
                 fitting += [
                     one for one in page.flows if state in ("", one.state) and name in ("", one.name)
                 ]
@@ -349,3 +354,49 @@ class FlowPoller(ProgressPoller["FlowProgress"]):
 
     def _ended(self, snapshot: FlowProgress) -> bool:
         return snapshot.flow.ended
+
+
+# -- run ---------------------------------------------------------------------------------------
+
+
+def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
+    """Returns the plan of a flow, on the next shard in turn. Raises InvalidFlow."""
+    if isinstance(flow, FlowPlan):
+        return flow
+    plan = getattr(flow, "plan", None)
+    if plan is None:
+        raise InvalidFlow(f"{flow!r:.60} is not a flow: build one with coordq.Flow.")
+    made: FlowPlan = plan(shard_of_flow(shards))
+    return made
+
+
+# -- look --------------------------------------------------------------------------------------
+
+
+def flow_failed(view: FlowView) -> FlowFailed:
+    """Makes the error for a flow without results. It names the failed tasks and their errors."""
+    because = f": {view.cause}" if view.cause else ""
+    was = "was cancelled" if view.state == TaskState.CANCELLED else f"has {view.state}"
+    ending = f"{was}{because}".removesuffix(".")
+    return FlowFailed(
+        f"Flow {view.name!r} ({view.id}) {ending}. See `coordq flow show {view.id}`. "
+        f"Continue it with `coordq flow retry {view.id}`.",
+        id=view.id,
+        state=view.state,
+        failed={step.key: step.error for step in causing_steps(view)},
+    )
+
+
+def render(drawn: Graph, form: str) -> str:
+    """Renders a graph as text, mermaid or svg."""
+    if form == "mermaid":
+        from coordq.work.flows.render.mermaid import mermaid
+
+        return mermaid(drawn)
+    if form == "svg":
+        from coordq.work.flows.render.svg import svg
+
+        return svg(drawn)
+    from coordq.work.flows.render.text import text
+
+    return text(drawn)

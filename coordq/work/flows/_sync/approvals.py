@@ -1,5 +1,5 @@
 # Generated from ../approvals.py by scripts/generate_sync_client.py: do not edit.
-"""Approvals and signals for waiting tasks, shared by both clients."""
+"""Approvals and signals for waiting tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
-from coordq.work.tasks.calls import approvals_and_signals as waits
+from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.model import TaskState
 
@@ -42,7 +42,7 @@ def answer(
             raise
     try:
         engine.run(
-            waits.resolve_approval(
+            approvals_and_signals.resolve_approval(
                 task_id, approved=approved, by=by, note=note, value=value, key=key
             )
         )

@@ -1,5 +1,5 @@
 # Generated from ../lookup.py by scripts/generate_sync_client.py: do not edit.
-"""Reads one flow, with or without its steps, and the progress of flows."""
+"""Reads or deletes one flow, and reads its progress, for `client.flows`, plans and the leader."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from coordq.engine import keys
 from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
 from coordq.errors import TaskNotFound
+from coordq.work.flows.calls import delete
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
@@ -71,3 +72,12 @@ def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:
         progress=reported,
         now_ms=clock.redis_now_ms(),
     )
+
+
+def delete_flow(engine: Engine, flow_id: str) -> None:
+    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
+    get_flow_view(engine, flow_id, steps=False)
+    more = True
+    while more:
+        done = engine.run(delete(flow_id))
+        more = done.more

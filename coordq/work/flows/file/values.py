@@ -9,8 +9,14 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coordq.base import file_reader
-from coordq.base.config_file import read_duration, substitute, unknown_key, variables_in
-from coordq.base.file_reader import as_text, as_value
+from coordq.base.file_reader import (
+    as_text,
+    as_value,
+    read_duration,
+    substitute,
+    unknown_key,
+    variables_in,
+)
 from coordq.errors import CoordqError, InvalidFlow
 from coordq.work.flows.flow_base import as_list
 from coordq.work.tasks.options import NAMES
@@ -18,6 +24,8 @@ from coordq.work.tasks.options import NAMES
 DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "estimate", "result_ttl")
 """Options whose values are durations."""
 _TEXT_OPTIONS: Final = ("queue", "role", "capabilities", "headers", "limits", "tenant")
+
+DEPTH_MAX: Final = 50
 
 
 class FieldReader:
@@ -92,9 +100,6 @@ class FieldReader:
     def refuse(self, place: str, why: str) -> NoReturn:
         """Raise InvalidFlow about a place in the file."""
         refuse(self.path, f"{place}: {why}" if place else why, place=place)
-
-
-DEPTH_MAX: Final = 50
 
 
 def refuse(path: Path, why: str, **facts: Any) -> NoReturn:

@@ -1,9 +1,7 @@
-"""Finds out why a flow is stuck: which steps wait, and for what.
+"""Finds out why a flow is stuck, or because of which steps it failed.
 
 These functions turn a snapshot of a flow into messages for people. The caller, usually the leader,
 reads what is known about its ready and suspended tasks.
-
-Finds the steps because of which a flow failed, in a snapshot with its steps and edges.
 """
 
 from __future__ import annotations
@@ -25,6 +23,9 @@ NAMED_MAX: Final = 3
 WORDS_MAX: Final = 600
 """Characters of the message about one flow."""
 RETRYING: Final = "retrying"
+
+CAUSES_NAMED_MAX: Final = 5
+"""How many steps `describe_cause` lists at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,10 +152,6 @@ def mark_stuck(
         words,
     )
     return Call("flows/mark_stuck", shard_of(flow_id), args, lambda reply: reply == 1)
-
-
-CAUSES_NAMED_MAX: Final = 5
-"""How many steps `describe_cause` lists at most."""
 
 
 def causing_steps(view: FlowView) -> list[StepView]:

@@ -22,8 +22,7 @@ from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.operations import list_tasks, wait_for_room
-from coordq.work.tasks.calls import approvals_and_signals as waits
-from coordq.work.tasks.calls import claim, enqueue, queries
+from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
@@ -386,7 +385,7 @@ class TasksAPI(APIBase):
         With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
         expected_version: the version that the caller saw; another one is a Conflict.
 
-        Raises InvalidInput (invalid-name), InvalidOption, InvalidOption (invalid-time); with
+        Raises InvalidInput (invalid-name), InvalidOption (also invalid-time); with
         `task_id` Conflict, TaskNotFound.
         """
         if isinstance(task_id, EllipsisType):
@@ -469,7 +468,7 @@ class TasksAPI(APIBase):
             more = True
             while more:
                 reply = self._engine.run(
-                    waits.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                    approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
                 woken, more = woken + reply.woken, reply.more
         return woken

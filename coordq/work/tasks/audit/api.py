@@ -23,8 +23,6 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.work.tasks.audit import calls
-
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from coordq.work.tasks.audit.calls import (
     AuditReport,
     DependencyEdges,

@@ -48,6 +48,16 @@ _KINDS_BY_PREFIX: Final = {
     "signal-waiters:": "listening",
 }
 
+_STATES_OF_INDEX: Final = {"lease": b"r", "cancel": b"r", "dead": b"f", "waiting": b"wp"}
+COUNTED_MAX: Final = 20_000
+"""Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
+`count_unfinished_page`."""
+KNOWN_MAX: Final = 200_000
+"""Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
+_ID: Final = 22
+_CALLBACK: Final = re.compile(rb".*\n.* E=[sf]")
+"""The record of a callback, which waits for its flow and has no parents."""
+
 
 @dataclass(frozen=True, slots=True)
 class AuditFinding(JSONFields):
@@ -190,9 +200,6 @@ def fences_ahead(fences: dict[str, int], last: bytes | None) -> list[Suspect]:
     return [("task", task_id) for task_id, fence in fences.items() if fence > last_fence]
 
 
-_STATES_OF_INDEX: Final = {"lease": b"r", "cancel": b"r", "dead": b"f", "waiting": b"wp"}
-
-
 def wrong_entries(
     kind: str, members: Sequence[str], records: Sequence[bytes | None]
 ) -> list[Suspect]:
@@ -309,11 +316,6 @@ def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) 
     return Call("tasks/count_queue_page", shard, (queue, where, line, start), read)
 
 
-COUNTED_MAX: Final = 20_000
-"""Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
-`count_unfinished_page`."""
-
-
 @dataclass(frozen=True, slots=True)
 class FlowPage:
     """The count of one page of a large flow."""
@@ -394,13 +396,6 @@ class AuditReport:
     findings: list[AuditFinding] = field(default_factory=list)
     unsettled: list[str] = field(default_factory=list)
     """Queues that are too large for one call, and change too often for several."""
-
-
-KNOWN_MAX: Final = 200_000
-"""Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
-_ID: Final = 22
-_CALLBACK: Final = re.compile(rb".*\n.* E=[sf]")
-"""The record of a callback, which waits for its flow and has no parents."""
 
 
 def children_in(record: bytes) -> Iterator[str]:

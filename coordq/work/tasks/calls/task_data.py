@@ -9,6 +9,10 @@ from typing import Any, Final
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 
+LINES_MAX: Final = 200
+LINE_MAX: Final = 4096
+"""Characters of one log line; the rest is cut off, and a note says so."""
+
 
 def checkpoint(claim_key: str, state: bytes) -> Call[bool]:
     """Save `state`, JSON of at most 1 MiB, for later runs.
@@ -34,11 +38,6 @@ def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes
         ]
 
     return Call("tasks/get_checkpoints", shard, tuple(ids), read)
-
-
-LINES_MAX: Final = 200
-LINE_MAX: Final = 4096
-"""Characters of one log line; the rest is cut off, and a note says so."""
 
 
 def clip(line: str) -> str:

@@ -14,6 +14,11 @@ from coordq.errors import InvalidOption, UnrecognizedData
 LIMIT_MAX: Final = 2**53
 RESUME_SHARE: Final = 0.8
 
+_FLAGS: Final = ("paused", "strict_priority", "fair")
+_SETTINGS: Final = ("max_backlog", "resume_at", "max_bytes")
+_ARGUMENT_ORDER: Final = ("paused", "strict_priority", *_SETTINGS, "fair")
+"""The settings in the order in which lua/tasks/set_queue_options.lua takes them."""
+
 
 @dataclass(frozen=True, slots=True)
 class Queue(JSONFields):
@@ -86,10 +91,6 @@ _INFO_SHAPES: Final[dict[str, Any]] = {
     "agents": list,
     "children": [dict],
 }
-_FLAGS: Final = ("paused", "strict_priority", "fair")
-_SETTINGS: Final = ("max_backlog", "resume_at", "max_bytes")
-_ARGUMENT_ORDER: Final = ("paused", "strict_priority", *_SETTINGS, "fair")
-"""The settings in the order in which lua/tasks/set_queue_options.lua takes them."""
 _COUNTERS: Final = (
     "ready",
     "scheduled",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 import logging
-
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -29,6 +27,11 @@ from coordq.work.tasks.shards.calls import (
 CHECK_S: Final = 0.1
 """How often a waiting producer looks at the other shards, which cannot wake it."""
 RETRY_S: Final = 0.01
+
+HOPS_MAX: Final = 4
+PAGE: Final = 50
+"""As in shards/read_outbox."""
+_log = logging.getLogger("coordq.worker")
 
 
 async def find_room(engine: AsyncEngine, requests: Sequence[TaskRequest]) -> Backlog | None:
@@ -156,12 +159,6 @@ def _total(parts: Sequence[Backlog]) -> Backlog:
     versions, tasks, sizes, *bounds = zip(*parts, strict=True)
     lowest = (min(filter(None, values), default=0) for values in bounds)
     return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)
-
-
-HOPS_MAX: Final = 4
-PAGE: Final = 50
-"""As in shards/read_outbox."""
-_log = logging.getLogger("coordq.worker")
 
 
 async def flush_outboxes(engine: AsyncEngine, first: int) -> None:

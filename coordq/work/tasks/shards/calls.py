@@ -4,8 +4,6 @@ Lets all shards keep the bounds of a queue together. See lua/shards/backlog_shar
 
 Calls that pass outbox entries from one shard to another. See lua/lib/outbox.lua.
 
-Calls by which a limited task of another shard gets its permit from shard 0.
-
 See lua/lib/shared_limits.lua.
 """
 

@@ -36,12 +36,10 @@ from coordq.engine.call import chunks
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, ReadOnly, RedisFull
-from coordq.fleet.agents import arguments as agents
 from coordq.fleet.agents._sync import track_record_cache
 from coordq.fleet.agents._sync.selection import update_directory
-from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory
-from coordq.fleet.agents.run_outcomes import AgentResolver
-from coordq.fleet.agents.track_record import TrackRecord
+from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
+from coordq.fleet.agents.track_record import AgentResolver, TrackRecord
 from coordq.work.tasks._sync.operations import list_tasks
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
@@ -114,7 +112,7 @@ class MemoryAtWork(APIBase):
         The conditions are those of `client.agents.find`; loads are a few seconds old. An agent
         outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
         """
-        query = agents.make_query(task=task, role=role, capabilities=capabilities)
+        query = make_query(task=task, role=role, capabilities=capabilities)
         update_directory(self._engine, self._directory)
         views = [view for view in self._directory.find(query) if view.load < 1]
         if all(view.state != OUTSIDE for view in views):

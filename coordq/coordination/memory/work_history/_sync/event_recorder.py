@@ -27,7 +27,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.run_outcomes import AgentResolver, OpenRuns, count_runs
+from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
 

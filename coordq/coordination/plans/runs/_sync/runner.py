@@ -20,9 +20,9 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, InvalidOption, NotFound, UnrecognizedData
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.run_outcomes import AgentResolver
+from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.flows import calls
-from coordq.work.flows._sync.deletion import delete_flow
+from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows.model import FlowPlan
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks._sync import operations

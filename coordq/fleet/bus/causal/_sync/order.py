@@ -1,5 +1,5 @@
 # Generated from ../order.py by scripts/generate_sync_client.py: do not edit.
-"""Causal order of messages, for publishers and consumers, shared by both clients."""
+"""Causal order of messages, for publishers and consumers."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from uuid import uuid4
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import Call, chunks
-from coordq.fleet.bus.dead_letters import calls as bus_dead_letters
+from coordq.fleet.bus.dead_letters import calls
 from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
 
@@ -27,9 +27,7 @@ class BusDeadLettersAPI(APIBase):
             before, kept = "+", 0
             while kept < limit:
                 page = self._engine.run(
-                    bus_dead_letters.list_dead_letters(
-                        shard, before, limit=bus_dead_letters.PAGE_MAX
-                    )
+                    calls.list_dead_letters(shard, before, limit=calls.PAGE_MAX)
                 )
                 fit = [
                     letter
@@ -38,7 +36,7 @@ class BusDeadLettersAPI(APIBase):
                 ]
                 found += fit
                 kept += len(fit)
-                if len(page) < bus_dead_letters.PAGE_MAX:
+                if len(page) < calls.PAGE_MAX:
                     break
                 before = page[-1].id.partition("/")[2]
         found.sort(key=lambda letter: -letter.at_ms)
@@ -48,18 +46,16 @@ class BusDeadLettersAPI(APIBase):
         """Delivers dead letters again, each to the group that gave it up. Returns their number."""
         return self._all_of(
             ids,
-            lambda shard, page: bus_dead_letters.requeue_dead_letters(
-                shard, page, nonce=uuid4().hex
-            ),
+            lambda shard, page: calls.requeue_dead_letters(shard, page, nonce=uuid4().hex),
         )
 
     def purge(self, *ids: str) -> int:
         """Deletes dead letters. Returns their number."""
-        return self._all_of(ids, bus_dead_letters.purge_dead_letters)
+        return self._all_of(ids, calls.purge_dead_letters)
 
     def _all_of(self, ids: Sequence[str], make: Callable[[int, Sequence[str]], Call[int]]) -> int:
         done = 0
-        for shard, entries in bus_dead_letters.by_shard(ids, self._shards).items():
+        for shard, entries in calls.by_shard(ids, self._shards).items():
             for page in chunks(entries):
                 amount = self._engine.run(make(shard, page))
                 done += amount

@@ -20,7 +20,7 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
-from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync.cycle_detector import CycleDetector
@@ -31,8 +31,7 @@ from coordq.fleet.bus.calls.question_cycle import turn_resource
 from coordq.fleet.bus.channel import mailbox
 from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.request_reply import ReplyCollector
-from coordq.fleet.bus.sessions import arguments
-from coordq.fleet.bus.sessions import calls as session_calls
+from coordq.fleet.bus.sessions import arguments, calls
 from coordq.fleet.bus.sessions.arguments import (
     Participants,
     SessionSpeaker,
@@ -103,7 +102,7 @@ class Session(APIBase):
     ) -> SentTurn:
         """Sends the next turn."""
         speaker_name(self._speaker)
-        if kind in session_calls.SYSTEM:
+        if kind in calls.SYSTEM:
             raise InvalidInput(
                 f"kind={kind!r} is reserved for the session's own notices.", code="invalid-message"
             )
@@ -118,7 +117,7 @@ class Session(APIBase):
         made = encode_message(f"~{self.id}", body, id=message_id, **header)
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
         return self._engine.run(
-            session_calls.append_turn(
+            calls.append_turn(
                 self.id,
                 self.agent,
                 made,
@@ -135,7 +134,7 @@ class Session(APIBase):
 
         on_part: is called with each part of an answer that is sent in parts.
 
-        Raises WaitTimeout, AskFailed, AskFailed (question-cycle) in a listener for which `to` waits
+        Raises WaitTimeout, AskFailed, also with question-cycle in a listener for which `to` waits
         itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = arguments.positive_seconds("timeout", timeout)
@@ -144,7 +143,7 @@ class Session(APIBase):
         sent = self._say(body, kind="ask", to=[to], reply=True, **hop)
         collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
         shard = shard_of(self.id)
-        key = bu_keys.replies(keys.root(self._namespace, shard), sent.id)
+        key = bus_keys.replies(keys.root(self._namespace, shard), sent.id)
         deadline, after, read = monotonic() + limit_s, "0", sent.turn
         with waiting():
             while True:
@@ -202,14 +201,13 @@ class Session(APIBase):
                 return self._say(body, kind=kind, expected_turn=2**31, nonce=nonce)
         while True:
             view, turns = self._engine.run(
-                session_calls.get_session(self.id, after=offer - 1, limit=session_calls.PAGE)
+                calls.get_session(self.id, after=offer - 1, limit=calls.PAGE)
             )
             last = turns[-1].number if turns else view.last_turn
             _check_offer(self._speaker, offer, turns)
             if last < view.last_turn:
                 raise Conflict(
-                    f"More than {session_calls.PAGE} turns came after offer {offer}: make a new "
-                    "one.",
+                    f"More than {calls.PAGE} turns came after offer {offer}: make a new one.",
                     id=self.id,
                 )
             try:
@@ -247,9 +245,7 @@ class Session(APIBase):
             check_name("role", role)
         self.get()  # raises session-not-found before a mailbox is created
         add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
-        call = session_calls.update_participants(
-            self.id, "j", self.agent, role=role, history=history
-        )
+        call = calls.update_participants(self.id, "j", self.agent, role=role, history=history)
         return _open_or_join(self._engine, call)
 
     def invite(self, name: str, /, *, role: str = "") -> int:
@@ -260,7 +256,7 @@ class Session(APIBase):
         check_name("agent", name)
         if role:
             check_name("role", role)
-        turn = self._engine.run(session_calls.update_participants(self.id, "i", name, role=role))
+        turn = self._engine.run(calls.update_participants(self.id, "i", name, role=role))
         view = self.get()
         body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
         letter = publishing.new_message(
@@ -276,30 +272,26 @@ class Session(APIBase):
         (not-participant), InvalidOption.
         """
         return self._engine.run(
-            session_calls.update_participants(self.id, "l", speaker_name(self._speaker))
+            calls.update_participants(self.id, "l", speaker_name(self._speaker))
         )
 
     def close(self, reason: str = "closed") -> None:
         """Closes the session for all. Its turns are still delivered, and kept for a while."""
-        self._engine.run(session_calls.close(self.id, reason))
+        self._engine.run(calls.close(self.id, reason))
 
     # -- read ----------------------------------------------------------------------------------
 
     def get(self) -> SessionView:
         """Returns the session as it is now. Raises NotFound (session-not-found)."""
-        view, _ = self._engine.run(session_calls.get_session(self.id))
+        view, _ = self._engine.run(calls.get_session(self.id))
         return view
 
     def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
         """Returns the turns after number `after`, in order. Raises NotFound (session-not-found)."""
         found: list[Turn] = []
         while limit is None or len(found) < limit:
-            want = (
-                session_calls.PAGE if limit is None else min(session_calls.PAGE, limit - len(found))
-            )
-            view, page = self._engine.run(
-                session_calls.get_session(self.id, after=after, limit=want)
-            )
+            want = calls.PAGE if limit is None else min(calls.PAGE, limit - len(found))
+            view, page = self._engine.run(calls.get_session(self.id, after=after, limit=want))
             found += page
             if len(page) < want or page[-1].number >= view.last_turn:
                 break
@@ -325,10 +317,10 @@ class Session(APIBase):
     def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
         """Waits for the turns after a number. Returns them, and whether more may come."""
         shard = shard_of(self.id)
-        key = bu_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        key = bus_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
         while True:
             view, turns = self._engine.run(
-                session_calls.get_session(self.id, after=after, limit=session_calls.PAGE)
+                calls.get_session(self.id, after=after, limit=calls.PAGE)
             )
             ended = view.state != "open"
             if turns or ended:
@@ -352,11 +344,11 @@ class SessionsAPI(APIBase):
         participants: Participants = (),
         agent: str = "",
         order: str = "free",
-        max_turns: int = session_calls.TURNS,
-        max_bytes: int = session_calls.BYTES,
-        max_participants: int = session_calls.PEOPLE,
-        idle_timeout: float | timedelta = session_calls.IDLE_S,
-        retention: float | timedelta = session_calls.KEPT_S,
+        max_turns: int = calls.TURNS,
+        max_bytes: int = calls.BYTES,
+        max_participants: int = calls.PEOPLE,
+        idle_timeout: float | timedelta = calls.IDLE_S,
+        retention: float | timedelta = calls.KEPT_S,
         deadline: float | timedelta = 0,
         id: str | None = None,  # noqa: A002 - that is what it is
     ) -> Session:
@@ -394,7 +386,7 @@ class SessionsAPI(APIBase):
             add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
         _open_or_join(
             self._engine,
-            session_calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
+            calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
         )
         return Session(self._engine, speaker)
 
@@ -419,13 +411,13 @@ class SessionsAPI(APIBase):
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
-                want = min(session_calls.PAGE, limit - offset)
+                want = min(calls.PAGE, limit - offset)
                 page = self._engine.run(
-                    session_calls.list_sessions(shard, agent, offset=offset, limit=want)
+                    calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
                 found += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
-                if len(page) < session_calls.PAGE:
+                if len(page) < calls.PAGE:
                     break
         found.sort(key=lambda view: (-view.updated_ms, view.id))
         return found[:limit]
@@ -472,5 +464,5 @@ def _open_or_join(engine: Engine, call: Call[T]) -> T:
                 raise
         else:
             return result
-        page = engine.run(session_calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
+        page = engine.run(calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
         more = page.more or page.closed > 0

@@ -1,5 +1,5 @@
 # Generated from ../group_member.py by scripts/generate_sync_client.py: do not edit.
-"""A subscription as a member of its consumer group, shared by both clients."""
+"""A subscription as a member of its consumer group."""
 
 from __future__ import annotations
 

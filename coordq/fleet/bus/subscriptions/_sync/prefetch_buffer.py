@@ -1,5 +1,5 @@
 # Generated from ../prefetch_buffer.py by scripts/generate_sync_client.py: do not edit.
-"""Messages that a consumer has fetched and not delivered yet, shared by both clients."""
+"""Messages that a consumer has fetched and not delivered yet."""
 
 from __future__ import annotations
 

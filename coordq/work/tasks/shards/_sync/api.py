@@ -28,6 +28,11 @@ CHECK_S: Final = 0.1
 """How often a waiting producer looks at the other shards, which cannot wake it."""
 RETRY_S: Final = 0.01
 
+HOPS_MAX: Final = 4
+PAGE: Final = 50
+"""As in shards/read_outbox."""
+_log = logging.getLogger("coordq.worker")
+
 
 def find_room(engine: Engine, requests: Sequence[TaskRequest]) -> Backlog | None:
     """Moves room to the shard of these tasks of one queue.
@@ -150,12 +155,6 @@ def _total(parts: Sequence[Backlog]) -> Backlog:
     versions, tasks, sizes, *bounds = zip(*parts, strict=True)
     lowest = (min(filter(None, values), default=0) for values in bounds)
     return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)
-
-
-HOPS_MAX: Final = 4
-PAGE: Final = 50
-"""As in shards/read_outbox."""
-_log = logging.getLogger("coordq.worker")
 
 
 def flush_outboxes(engine: Engine, first: int) -> None:

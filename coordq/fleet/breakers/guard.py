@@ -1,8 +1,14 @@
-"""The options of guards and retries, and what a client remembers about its circuit breakers."""
+"""What a guarded call needs in its own process: checked options, cached states and retry budgets.
+
+A retry budget limits retries to a share of the calls, so that failures do not cascade. When
+everything fails, three attempts per caller would triple the load on the failing service. With a
+budget the load grows by a fifth.
+"""
 
 from __future__ import annotations
 
 import random
+from collections import deque
 from dataclasses import dataclass
 from threading import Lock
 from typing import Any, Final
@@ -12,12 +18,18 @@ from coordq.errors import BreakerOpen, BulkheadFull, InvalidInput
 from coordq.fleet.breakers.bulkhead import check_limit
 from coordq.fleet.breakers.local_state import LocalBreakerState
 from coordq.fleet.breakers.model import check_subject
-from coordq.fleet.breakers.retry_budget import RetryBudget
 
 RETRIES_MAX: Final = 100
 DELAY_MAX_S: Final = 30.0
 NOT_MADE: Final = (BreakerOpen, BulkheadFull)
 """Errors of calls that were not made. They are not retried."""
+
+WINDOW_S: Final = 10.0
+SLICE_S: Final = 1.0
+RETRY_SHARE: Final = 0.2
+"""Retries in a window, as a share of the calls."""
+RETRIES_MIN: Final = 3
+"""So many retries are allowed in a window, however few calls it has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,3 +111,38 @@ def pause_s(delay: float, attempt: int) -> float:
     It doubles each time, and is randomized to spread callers.
     """
     return min(DELAY_MAX_S, delay * 2.0**attempt) * random.uniform(0.5, 1.0)
+
+
+class RetryBudget:
+    """The retry budget of one process for one subject. Thread-safe."""
+
+    __slots__ = ("_lock", "_slices")
+
+    def __init__(self) -> None:
+        self._slices: deque[list[float]] = deque()
+        self._lock = Lock()
+
+    def count_call(self, now_s: float) -> None:
+        """Count a call that is no retry. now_s: a monotonic clock."""
+        with self._lock:
+            self._slice(now_s)[1] += 1
+
+    def may_retry(self, now_s: float) -> bool:
+        """Whether a retry is allowed now; if so, it is counted."""
+        with self._lock:
+            latest = self._slice(now_s)
+            calls = sum(each[1] for each in self._slices)
+            retries = sum(each[2] for each in self._slices)
+            if retries + 1 > max(RETRIES_MIN, RETRY_SHARE * calls):
+                return False
+            latest[2] += 1
+            return True
+
+    def _slice(self, now_s: float) -> list[float]:
+        """The counts of this second: [start, calls, retries]; old ones are dropped."""
+        start = now_s - now_s % SLICE_S
+        while self._slices and self._slices[0][0] <= start - WINDOW_S:
+            self._slices.popleft()
+        if not self._slices or self._slices[-1][0] < start:
+            self._slices.append([start, 0, 0])
+        return self._slices[-1]
