@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,14 +17,42 @@ from coordq.fleet.spawner.fleet_file import (
     RestartConfig,
     SupervisorConfig,
 )
-from coordq.fleet.spawner.worker_group import RestartPolicy
 from coordq.work.process.logs import Format
 
+JITTER: Final = 0.25
+"""The largest part of a wait that is taken off at random."""
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor has no tasks to finish, it only hands over."""
 SUPERVISOR_START_S: Final = 60.0
 _OURS: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of variables that set options of commands: those of the spawner are not handed on."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestartPolicy:
+    """The limit of restarts, and the waits before them. Times are seconds."""
+
+    max_restarts: int = 5
+    window_s: float = 60.0
+    initial_delay_s: float = 0.5
+    max_delay_s: float = 15.0
+
+    def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
+        """The deaths that still count."""
+        return [moment for moment in deaths if now - moment < self.window_s]
+
+    def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
+        """How long to wait before the next start; None if there were too many.
+
+        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
+        """
+        counted = len(self.recent(deaths, now=now))
+        if counted > self.max_restarts:
+            return None
+        if not counted:
+            return 0.0
+        wait_s = min(self.max_delay_s, self.initial_delay_s * 2.0 ** (counted - 1))
+        return wait_s * (1 - JITTER * chance)
 
 
 @dataclass(frozen=True, slots=True)

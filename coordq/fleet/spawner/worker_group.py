@@ -14,10 +14,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
@@ -31,9 +31,6 @@ from coordq.work.tasks.queues.calls import NamespaceStats
 from coordq.work.worker.child_process import describe_exit
 
 _log = logging.getLogger("coordq.spawner")
-
-JITTER: Final = 0.25
-"""The largest part of a wait that is taken off at random."""
 
 
 @dataclass(slots=True)
@@ -345,33 +342,6 @@ class WorkerGroup:
             "restarts": self.restarts,
             "last_exit": self.last_exit or None,
         }
-
-
-@dataclass(frozen=True, slots=True)
-class RestartPolicy:
-    """The limit of restarts, and the waits before them. Times are seconds."""
-
-    max_restarts: int = 5
-    window_s: float = 60.0
-    initial_delay_s: float = 0.5
-    max_delay_s: float = 15.0
-
-    def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
-        """The deaths that still count."""
-        return [moment for moment in deaths if now - moment < self.window_s]
-
-    def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
-        """How long to wait before the next start; None if there were too many.
-
-        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
-        """
-        counted = len(self.recent(deaths, now=now))
-        if counted > self.max_restarts:
-            return None
-        if not counted:
-            return 0.0
-        wait_s = min(self.max_delay_s, self.initial_delay_s * 2.0 ** (counted - 1))
-        return wait_s * (1 - JITTER * chance)
 
 
 class ChangeNotifier:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.fleet.spawner.worker_group import JITTER, RestartPolicy
+from coordq.fleet.spawner.launch_spec import JITTER, RestartPolicy
 
 POLICY = RestartPolicy(max_restarts=4, window_s=60, initial_delay_s=0.5, max_delay_s=3)
 
