@@ -67,16 +67,12 @@ def _check_period(field: str, given: object, shown_value: object) -> float:
     if isinstance(given, timedelta):
         given = given.total_seconds()
     if not is_number(given):
-        raise InvalidInput(
-            f"{field}={shown_value!r}: the period must be seconds or a timedelta.",
-            code="invalid-limit",
-            field=field,
+        raise _invalid(
+            field, f"{field}={shown_value!r}: the period must be seconds or a timedelta."
         )
     if not PERIOD_MIN_S <= given <= PERIOD_MAX_S:
-        raise InvalidInput(
-            f"{field}={shown_value!r}: the period must lie between a millisecond and a year.",
-            code="invalid-limit",
-            field=field,
+        raise _invalid(
+            field, f"{field}={shown_value!r}: the period must lie between a millisecond and a year."
         )
     return float(given)
 
@@ -90,59 +86,36 @@ def read_rate(field: str, given: object) -> Rate:
         return _read_rate_text(field, given)
     if isinstance(given, tuple | list) and len(given) == 2:  # noqa: PLR2004 - amount and period
         return _check_amount(field, given[0], given), _check_period(field, given[1], given)
-    raise InvalidInput(
-        f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).",
-        code="invalid-limit",
-        field=field,
-    )
+    raise _invalid(field, f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).")
 
 
 def _read_rate_text(field: str, text: str) -> Rate:
     match = _RATE.fullmatch(text.strip())
     if match is None or not (match[2] or match[3]):
-        raise InvalidInput(
-            f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.",
-            code="invalid-limit",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.")
     unit = match[3].lower()
     unit_s = _UNITS.get(unit) or _UNITS.get(unit.removesuffix("s")) or (0 if unit else 1)
     if not unit_s:
         units = ", ".join(word for word in _UNITS if len(word) > 1)
-        raise InvalidInput(
-            f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.",
-            code="invalid-limit",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.")
     try:
         amount, count = float(match[1]), float(match[2] or 1)
     except ValueError as error:
-        raise InvalidInput(
-            f"{field}={text!r}: {match[1].strip()!r} is not a number.",
-            code="invalid-limit",
-            field=field,
-        ) from error
+        raise _invalid(field, f"{field}={text!r}: {match[1].strip()!r} is not a number.") from error
     return _check_amount(field, amount, text), _check_period(field, count * unit_s, text)
 
 
 def _check_amount(field: str, given: object, shown_value: object) -> float:
     if not is_number(given):
-        raise InvalidInput(
-            f"{field}={shown_value!r}: {given!r} is not a number.",
-            code="invalid-limit",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={shown_value!r}: {given!r} is not a number.")
     if not 0 < given <= AMOUNT_MAX:
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"{field}={shown_value!r}: the amount must be above 0 and at most {AMOUNT_MAX:,}.",
-            code="invalid-limit",
-            field=field,
         )
     if field == "rate" and given != int(given):
-        raise InvalidInput(
-            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.",
-            code="invalid-limit",
-            field=field,
+        raise _invalid(
+            field, f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s."
         )
     return float(given)
 
@@ -210,18 +183,12 @@ class Limit(JSONFields):
 
 def _check_whole(field: str, value: object, most: int) -> None:
     if not is_whole(value, 0, most):
-        raise InvalidInput(
-            f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.",
-            code="invalid-limit",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.")
 
 
 def _check_choice(field: str, value: object, known: dict[str, str]) -> None:
     if value not in known:
-        raise InvalidInput(
-            f"{field}={value!r}: use one of {', '.join(known)}.", code="invalid-limit", field=field
-        )
+        raise _invalid(field, f"{field}={value!r}: use one of {', '.join(known)}.")
 
 
 def _check_limit(limit: Limit) -> None:
@@ -230,35 +197,28 @@ def _check_limit(limit: Limit) -> None:
     _check_whole("burst", limit.burst, AMOUNT_MAX)
     _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
     if not (limit.rate or limit.concurrency or limit.budget):
-        raise InvalidInput(
+        raise _invalid(
+            "rate",
             f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or budget=; "
             "delete it with limits.delete.",
-            code="invalid-limit",
-            field="rate",
         )
     sliding = limit.window == "sliding"
     if limit.burst and (sliding or not limit.rate):
-        raise InvalidInput(
-            "burst= needs rate= and window='bucket'.", code="invalid-limit", field="burst"
-        )
+        raise _invalid("burst", "burst= needs rate= and window='bucket'.")
     if sliding and not (limit.rate and limit.rate[0] <= SLIDING_MAX):
-        raise InvalidInput(
+        raise _invalid(
+            "window",
             f"window='sliding' needs a rate of at most {SLIDING_MAX:,}, because it remembers "
             "each start: use the bucket for more.",
-            code="invalid-limit",
-            field="window",
         )
     cancels = limit.on_conflict.startswith("cancel")
     if limit.on_conflict != "queue" and not limit.concurrency:
-        raise InvalidInput(
-            "on_conflict= needs concurrency=.", code="invalid-limit", field="on_conflict"
-        )
+        raise _invalid("on_conflict", "on_conflict= needs concurrency=.")
     if cancels and limit.concurrency > CANCEL_CONCURRENCY_MAX:
-        raise InvalidInput(
+        raise _invalid(
+            "concurrency",
             f"on_conflict={limit.on_conflict!r} needs a concurrency of at most "
             f"{CANCEL_CONCURRENCY_MAX}.",
-            code="invalid-limit",
-            field="concurrency",
         )
 
 
@@ -271,9 +231,7 @@ def make_limit(name: object, **given: Any) -> Limit:
     for field in given:
         if field not in known:
             hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
-            raise InvalidInput(
-                f"A limit has no setting {field!r}{hint}", code="invalid-limit", field=field
-            )
+            raise _invalid(field, f"A limit has no setting {field!r}{hint}")
     for field in ("rate", "budget"):
         if given.get(field) is not None:
             given[field] = read_rate(field, given[field])
@@ -342,11 +300,7 @@ def check_limits(limits: object, cost: object) -> None:
 def check_units(field: str, value: object) -> float:
     """Return `value` as a number of units. Raises InvalidInput (invalid-limit)."""
     if not is_number(value, 0, AMOUNT_MAX):
-        raise InvalidInput(
-            f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.",
-            code="invalid-limit",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.")
     return float(value)
 
 
@@ -362,3 +316,7 @@ def read_limit(slot: str, text: bytes | None) -> Limit | None:
         return Limit(slot, **given)
     except READ_ERRORS:
         return None
+
+
+def _invalid(field: str, message: str) -> InvalidInput:
+    return InvalidInput(message, code="invalid-limit", field=field)

@@ -131,9 +131,7 @@ def make_schedule(
             field="every",
         )
     if not isinstance(tz, str) or not tz:
-        raise InvalidInput(
-            f"tz={tz!r}: use a name such as 'Europe/Berlin'.", code="invalid-schedule", field="tz"
-        )
+        raise _invalid("tz", f"tz={tz!r}: use a name such as 'Europe/Berlin'.")
     time_zone(tz)
     schedule = Schedule(
         name=name,
@@ -199,11 +197,7 @@ def _check_choice(field: str, value: object, allowed: tuple[str, ...]) -> str:
     if isinstance(value, str) and value in allowed:
         return value
     hint = did_you_mean(value, allowed) or "."
-    raise InvalidInput(
-        f"{field}={value!r:.60}: use {', '.join(allowed)}{hint}",
-        code="invalid-schedule",
-        field=field,
-    )
+    raise _invalid(field, f"{field}={value!r:.60}: use {', '.join(allowed)}{hint}")
 
 
 def _to_ms(field: str, value: object, *, least_s: float) -> int:
@@ -212,17 +206,14 @@ def _to_ms(field: str, value: object, *, least_s: float) -> int:
     elif isinstance(value, str) and (seconds := parse_duration(value)) is not None:
         value = seconds
     if not is_number(value):
-        raise InvalidInput(
-            f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.',
-            code="invalid-schedule",
-            field=field,
+        raise _invalid(
+            field, f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.'
         )
     if not least_s <= value <= DURATION_MAX_S:  # a NaN is not either
-        raise InvalidInput(
+        raise _invalid(
+            field,
             f"{field}={value!r:.60}: use seconds, from {least_s:g} to {DURATION_MAX_S:.0f} "
             "(ten years).",
-            code="invalid-schedule",
-            field=field,
         )
     return round(value * 1000)
 
@@ -236,23 +227,18 @@ def _time_to_ms(field: str, value: object, tz: str) -> int | None:
         except (OverflowError, ValueError):
             value = -1
     if not is_number(value, 0, _LATEST_TIME_S):
-        raise InvalidInput(
-            f"{field}={value!r:.60}: use a datetime, or seconds since 1970.",
-            code="invalid-schedule",
-            field=field,
-        )
+        raise _invalid(field, f"{field}={value!r:.60}: use a datetime, or seconds since 1970.")
     return round(value * 1000)
 
 
 def _check_schedule(schedule: Schedule) -> None:
     if schedule.end_ms is not None and schedule.end_ms <= (schedule.start_ms or 0):
-        raise InvalidInput("end must be after start.", code="invalid-schedule", field="end")
+        raise _invalid("end", "end must be after start.")
     if schedule.every_ms and schedule.jitter_ms >= schedule.every_ms:
-        raise InvalidInput(
+        raise _invalid(
+            "jitter",
             f"jitter={schedule.jitter_ms / 1000:g} must be less than "
             f"every={schedule.every_ms / 1000:g}, or runs would overtake each other.",
-            code="invalid-schedule",
-            field="jitter",
         )
 
 
@@ -260,16 +246,12 @@ def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
     """The options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
     for option, reason in _NOT_ALLOWED.items():
         if option in options:
-            raise InvalidInput(
-                f"The option {option!r} does not belong to a schedule: {reason}.",
-                code="invalid-schedule",
-                field=option,
+            raise _invalid(
+                option, f"The option {option!r} does not belong to a schedule: {reason}."
             )
     if options.get("on_full") == "shed":
-        raise InvalidInput(
-            'on_full="shed" does not belong to a schedule: use wait, reject or force.',
-            code="invalid-schedule",
-            field="on_full",
+        raise _invalid(
+            "on_full", 'on_full="shed" does not belong to a schedule: use wait, reject or force.'
         )
     checked = DEFAULTS.merge(**_options_from_json(options))
     make_template(task, checked)
@@ -296,3 +278,7 @@ def _options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(converted.get("capabilities"), list):
         converted["capabilities"] = tuple(converted["capabilities"])
     return converted
+
+
+def _invalid(field: str, message: str) -> InvalidInput:
+    return InvalidInput(message, code="invalid-schedule", field=field)
