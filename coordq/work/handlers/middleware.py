@@ -86,9 +86,6 @@ class Middleware:
     def before_worker_boot(self) -> Any:
         """Runs before a child process claims its first task."""
 
-    def after_worker_boot(self) -> Any:
-        """Runs when a child process is ready to claim."""
-
     def before_worker_shutdown(self) -> Any:
         """Runs after the last task of a child process, before its dependencies are closed."""
 

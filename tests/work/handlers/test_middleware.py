@@ -38,9 +38,6 @@ class Recorder(Middleware):
     async def before_worker_boot(self) -> None:
         self.note("before_worker_boot")
 
-    def after_worker_boot(self) -> None:
-        self.note("after_worker_boot")
-
     async def before_worker_shutdown(self) -> None:
         self.note("before_worker_shutdown")
 
@@ -87,8 +84,6 @@ def test_the_first_middleware_is_the_outermost() -> None:
     assert log == [
         "outer before_worker_boot",
         "inner before_worker_boot",
-        "inner after_worker_boot",
-        "outer after_worker_boot",
         "outer before_run {'n': 2}",
         "inner before_run {'n': 2}",
         "outer enter",

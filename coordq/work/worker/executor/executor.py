@@ -162,8 +162,6 @@ class Executor:
             handler.prepare()
         for hooks in self._all_hooks():
             await hooks.call("before_worker_boot")
-        for hooks in self._all_hooks():
-            await self._middleware.notify(hooks, "after_worker_boot")
 
     async def close(self) -> None:
         """Call the shutdown hooks, then close what lives as long as the worker. After all runs."""
