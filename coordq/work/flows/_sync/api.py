@@ -58,7 +58,8 @@ class FlowHandle:
     __slots__ = ("_flows", "created", "id")
 
     def __init__(self, flows: FlowsAPI, flow_id: str, *, created: bool = True) -> None:
-        self._flows = self.id = flow_id
+        self._flows = flows
+        self.id = flow_id
         self.created = created
         """False when `plan.start` found that its item had this flow already."""
 
