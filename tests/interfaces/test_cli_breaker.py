@@ -25,7 +25,7 @@ def test_breakers_are_listed_and_shown(shell: Shell, failing: str) -> None:
 
     assert rows[1] == "openai\topen\t0\t0\t0\t1\t5 of 6 calls failed in 60 s"
     assert "state\topen\n" in shown
-    assert "all calls\t6, 5 failed,  0 refused\n" in shown
+    assert "all calls\t6, 5 failed, 0 refused\n" in shown
     assert "opens at (default)\t5 failures and 50% of 5 calls in 1m; 30s open, 3 probes" in shown
     assert shell.json("fleet", "breaker", "list")[0]["total"]["failures"] == 5
     assert shell.json("fleet", "breaker", "show", failing)["state"] == "open"

@@ -357,9 +357,6 @@ class FlowPoller(ProgressPoller["FlowProgress"]):
         return snapshot.flow.ended
 
 
-# -- run ---------------------------------------------------------------------------------------
-
-
 def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
     """Returns the plan of a flow, on the next shard in turn. Raises InvalidFlow."""
     if isinstance(flow, FlowPlan):
@@ -369,9 +366,6 @@ def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
         raise InvalidFlow(f"{flow!r:.60} is not a flow: build one with coordq.Flow.")
     made: FlowPlan = plan(shard_of_flow(shards))
     return made
-
-
-# -- look --------------------------------------------------------------------------------------
 
 
 def flow_failed(view: FlowView) -> FlowFailed:
