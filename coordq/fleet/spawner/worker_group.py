@@ -4,8 +4,6 @@ The processes are numbered from 1. When one exits without having been told to, i
 released at once, since nothing of it can run any more, and another one of its number is started, as
 long as the restart policy allows it.
 
-Decides when a process that has exited by itself is started again, and when it is given up.
-
 Each number of a group may have so many restarts within so long. The first one waits a moment, each
 further one twice as long, so a worker that cannot run does not keep the machine busy by starting.
 The waits are shortened a little at random, so that workers that died together start one by one.
@@ -16,15 +14,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
 from coordq.fleet.spawner.autoscaler import ScalingInput, decide, too_large
-from coordq.fleet.spawner.change_notifier import ChangeNotifier
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
@@ -347,32 +344,31 @@ class WorkerGroup:
         }
 
 
-JITTER: Final = 0.25
-"""The largest part of a wait that is taken off at random."""
+class ChangeNotifier:
+    """Shared by a spawner and all of its groups."""
 
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
 
-@dataclass(frozen=True, slots=True)
-class RestartPolicy:
-    """The limit of restarts, and the waits before them. Times are seconds."""
+    def notify(self) -> None:
+        """Wake all who wait, because something has changed."""
+        self._changed.set()
+        self._changed = asyncio.Event()
 
-    max_restarts: int = 5
-    window_s: float = 60.0
-    initial_delay_s: float = 0.5
-    max_delay_s: float = 15.0
+    async def wait(self) -> None:
+        """Wait until something changes."""
+        await self._changed.wait()
 
-    def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
-        """The deaths that still count."""
-        return [moment for moment in deaths if now - moment < self.window_s]
-
-    def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
-        """How long to wait before the next start; None if there were too many.
-
-        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
-        """
-        counted = len(self.recent(deaths, now=now))
-        if counted > self.max_restarts:
-            return None
-        if not counted:
-            return 0.0
-        wait_s = min(self.max_delay_s, self.initial_delay_s * 2.0 ** (counted - 1))
-        return wait_s * (1 - JITTER * chance)
+    async def wait_until(
+        self, condition: Callable[[], bool], *, timeout_s: float | None = None
+    ) -> bool:
+        """Wait until a condition is true; false if it was not in time."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    changed = self._changed  # taken first: the condition itself may notify
+                    if condition():
+                        return True
+                    await changed.wait()
+        except TimeoutError:
+            return condition()

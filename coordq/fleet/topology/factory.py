@@ -10,9 +10,8 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import did_you_mean
 from coordq.fleet.topology.adaptive_rules import STAGES, AdaptiveRules, kind_for
-from coordq.fleet.topology.grouping import regroup, tree_reports
 from coordq.fleet.topology.model import KINDS, Topology, invalid_topology, read_topology
-from coordq.fleet.topology.reconcile import rearrange
+from coordq.fleet.topology.reconcile import rearrange, regroup, tree_reports
 
 FANOUT: Final = 4
 """How many agents report to one in a tree, by default."""
@@ -26,7 +25,7 @@ KIND_OPTIONS: Final = {
     "graph": ("links", "one_way", "acyclic", "reports"),
 }
 """Options of one kind only."""
-COMMON_OPTIONS: Final = ("degree_max", "non_members", "in_flight", "adapt")
+COMMON_OPTIONS: Final = ("non_members", "in_flight", "adapt")
 
 
 def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> Topology:
@@ -37,7 +36,7 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     they are filled with `group_size` members each. graph: `links`, `one_way`, `acyclic`, `reports`.
     auto: star, tree or groups, by the number of agents, and from then on by the rules in `adapt`.
     Members can be omitted if groups, reports or links name them all. See `Topology` for
-    `degree_max`, `non_members`, `in_flight` and `adapt`.
+    `non_members`, `in_flight` and `adapt`.
 
     Raises InvalidInput (invalid-topology, invalid-name); `check` validates the graph.
     """

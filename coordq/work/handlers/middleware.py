@@ -44,6 +44,8 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 _log: Final = logging.getLogger("coordq.middleware")
 
+_ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
+
 
 @dataclass(slots=True)
 class OutgoingTask:
@@ -84,9 +86,6 @@ class Middleware:
     def before_worker_boot(self) -> Any:
         """Runs before a child process claims its first task."""
 
-    def after_worker_boot(self) -> Any:
-        """Runs when a child process is ready to claim."""
-
     def before_worker_shutdown(self) -> Any:
         """Runs after the last task of a child process, before its dependencies are closed."""
 
@@ -122,7 +121,6 @@ class Middleware:
 
 
 HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect.isfunction(value))
-_ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
 
 
 class Hooks:
