@@ -1,6 +1,6 @@
 """One worker or supervisor as its spawner sees it: a process tree in a session of its own.
 
-Copies the output of a process to stderr, line by line, each marked with its origin.
+Its output is copied to stderr, line by line, each marked with its origin.
 """
 
 from __future__ import annotations
@@ -31,6 +31,10 @@ KILLED_S: Final = 1.0
 LATE_S: Final = 5.0
 """A process that should have exited so long ago is killed."""
 POLL_S: Final = 0.02
+
+READ_MAX: Final = 65_536
+LINE_MAX: Final = 65_536
+"""A longer line is passed on in pieces."""
 
 
 class ProcessPhase(StrEnum):
@@ -90,14 +94,7 @@ class ManagedProcess:
         managed = cls(spec, number, process)
         managed._lifeline = lifeline
         managed._log_relay = LogRelay(reading, mark=f"{spec.group}.{number}", form=form)
-        managed._set_priority()
         return managed
-
-    def _set_priority(self) -> None:
-        """Set its `nice` value at once, while it has one thread; later ones inherit it."""
-        if self._spec.nice:
-            with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, self.pid, self._spec.nice)
 
     @property
     def pid(self) -> int:
@@ -208,11 +205,6 @@ def _group_exists(group: int) -> bool:
     except PermissionError:
         return True
     return True
-
-
-READ_MAX: Final = 65_536
-LINE_MAX: Final = 65_536
-"""A longer line is passed on in pieces."""
 
 
 class LogRelay:

@@ -2,18 +2,19 @@
 
 All problems are found at once, and each names its agents. The links of a mesh, star or ring are not
 checked: they are right by construction.
+
+No graph algorithm here recurses, so long chains are no problem.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
-from coordq.fleet.topology.graph import connected_components, find_cycle, make_graph
 from coordq.fleet.topology.model import MEMBERS_MAX, Topology
 
 NAMED_MAX = 10
@@ -27,19 +28,19 @@ class Problem(JSONFields):
 
     rule: str
     """size, duplicate, unknown-agent, self-loop, orphan, disconnected, cycle, two-managers, roots,
-    unlinked-report, degree, hub or unregistered."""
+    unlinked-report or hub."""
     message: str
     agents: tuple[str, ...]
     """The agents that break it."""
 
 
-def check_topology(topology: Topology, registered: Collection[str] | None = None) -> Topology:
+def check_topology(topology: Topology) -> Topology:
     """Return the topology if it is valid.
 
-    The error has `rule`, `agents` and `find_problems`, which are all of them.
+    The error has `rule`, `agents` and `problems`, which are all of them.
     Raises InvalidInput (invalid-topology) with its first problem.
     """
-    found = find_problems(topology, registered)
+    found = find_problems(topology)
     if found:
         raise InvalidInput(
             _summary(found),
@@ -56,15 +57,11 @@ def _summary(found: Sequence[Problem]) -> str:
     return found[0].message + more
 
 
-def find_problems(
-    topology: Topology, registered: Collection[str] | None = None
-) -> tuple[Problem, ...]:
-    """All problems. registered: names of the existing agents; None: not checked."""
+def find_problems(topology: Topology) -> tuple[Problem, ...]:
+    """All problems of a topology; none if it is valid."""
     found = [*_members(topology), *_names(topology), *_loops(topology)]
-    if registered is not None:
-        found += _unregistered_agents(topology, registered)
     if not found:  # the graph would only repeat these problems
-        found += [*_graph_problems(topology), *_degrees(topology)]
+        found += _graph_problems(topology)
     return tuple(found)
 
 
@@ -104,13 +101,6 @@ def _names(topology: Topology) -> Iterator[Problem]:
         yield _problem("unknown-agent", "Agents that are not members: {}.", unknown)
     if topology.kind == "star" and not topology.hub and topology.members:
         yield Problem("hub", "A star needs a hub: give the agent in the middle.", ())
-
-
-def _unregistered_agents(topology: Topology, registered: Collection[str]) -> Iterator[Problem]:
-    known = set(registered)
-    missing = [one for one in topology.members if one not in known]
-    if missing:
-        yield _problem("unregistered", "Agents that are not registered: {}.", missing)
 
 
 def _loops(topology: Topology) -> Iterator[Problem]:
@@ -179,20 +169,57 @@ def _cycle(links: Iterable[tuple[str, str]], words: str, *, one_way: bool) -> It
     yield Problem("cycle", words.format(cycle_text), tuple(path))
 
 
-def _degrees(topology: Topology) -> Iterator[Problem]:
-    most = topology.degree_max
-    if not most:
-        return
-    degrees = count_links(topology)
-    over = [one for one in topology.members if degrees[one] > most]
-    if over:
-        words = f"Agents with more than {most} links: {{}}."
-        yield _problem("degree", words, over)
+Graph = Mapping[str, Sequence[str]]
+"""For each node, the nodes that its links lead to."""
 
 
-def count_links(topology: Topology) -> Counter[str]:
-    """The number of links of each member, in either direction."""
-    if topology.kind == "mesh":
-        return Counter(dict.fromkeys(topology.members, len(topology.members) - 1))
-    pairs = {(min(pair), max(pair)) for pair in topology.all_links()}
-    return Counter(one for pair in pairs for one in pair)
+def make_graph(nodes: Iterable[str], links: Iterable[tuple[str, str]], *, one_way: bool) -> Graph:
+    """The graph of these nodes and links. Repeated links count once."""
+    graph: dict[str, dict[str, None]] = {node: {} for node in nodes}
+    for start, end in links:
+        graph.setdefault(start, {})[end] = None
+        graph.setdefault(end, {})
+        if not one_way:
+            graph[end][start] = None
+    return {node: list(ends) for node, ends in graph.items()}
+
+
+def distances_from(graph: Graph, start: str) -> dict[str, int]:
+    """The number of hops to each node that can be reached, by breadth-first search."""
+    distances, queue = {start: 0}, [start]
+    for node in queue:
+        for neighbor in graph[node]:
+            if neighbor not in distances:
+                distances[neighbor] = distances[node] + 1
+                queue.append(neighbor)
+    return distances
+
+
+def connected_components(graph: Graph) -> Iterator[set[str]]:
+    """The parts of a two-way graph that have no link to each other."""
+    seen: set[str] = set()
+    for node in graph:
+        if node not in seen:
+            part = set(distances_from(graph, node))
+            seen |= part
+            yield part
+
+
+def find_cycle(graph: Graph, *, one_way: bool) -> list[str]:
+    """The nodes of one cycle in their order; empty if there is none."""
+    finished: set[str] = set()
+    for start in graph:
+        path = {} if start in finished else {start: ("", iter(graph[start]))}
+        while path:
+            node = next(reversed(path))
+            parent, neighbors = path[node]
+            neighbor = next(neighbors, None)
+            if neighbor is None:
+                finished.add(path.popitem()[0])
+            elif neighbor in path:
+                if one_way or neighbor != parent:
+                    nodes = list(path)
+                    return nodes[nodes.index(neighbor) :]
+            elif neighbor not in finished:
+                path[neighbor] = node, iter(graph[neighbor])
+    return []

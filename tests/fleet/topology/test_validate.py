@@ -11,10 +11,8 @@ from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.graph import articulation_points, find_cycle, make_graph
-from coordq.fleet.topology.metrics import measure
 from coordq.fleet.topology.model import Pair, Topology, read_topology
-from coordq.fleet.topology.validate import check_topology, count_links, find_problems
+from coordq.fleet.topology.validate import check_topology, find_cycle, find_problems, make_graph
 from tests.raising import raises_code
 
 AB = ("a", "b", "c", "d", "e", "f")
@@ -50,9 +48,6 @@ WRONG: list[tuple[Topology, str, tuple[str, ...]]] = [
     (graph("ab", "bc", reports=[("c", "a")]), "unlinked-report", ("c",)),
     (graph("ab", one_way=True, reports=[("b", "a")]), "unlinked-report", ("b",)),
     (graph("ab", "bc", reports=[("a", "b"), ("b", "a")]), "cycle", ("a", "b")),
-    (make_topology("star", ["a", "b", "c"], degree_max=1), "degree", ("a",)),
-    (make_topology("mesh", ["a", "b", "c"], degree_max=1), "degree", ("a", "b", "c")),
-    (graph("ab", "ac", "ad", degree_max=2), "degree", ("a",)),
 ]  # fmt: skip
 
 
@@ -79,13 +74,6 @@ def test_all_problems_are_reported_at_once() -> None:
     assert rules == ["duplicate", "unknown-agent", "self-loop"]
 
 
-def test_unregistered_agents_are_reported_if_checked() -> None:
-    """A plan for future agents is no mistake."""
-    (found,) = find_problems(make_topology("mesh", ["a", "b"]), registered={"a"})
-
-    assert (found.rule, found.agents) == ("unregistered", ("b",))
-
-
 @pytest.mark.parametrize(
     ("kind", "members", "options", "words"),
     [
@@ -104,8 +92,6 @@ def test_unregistered_agents_are_reported_if_checked() -> None:
         ("graph", ["a"], {"links": ["ab"]}, "not a pair"),
         ("graph", ["a"], {"links": 5}, "pairs of names"),
         ("graph", ["a"], {"one_way": "yes"}, "True or False"),
-        ("mesh", ["a"], {"degree_max": -1}, "whole number"),
-        ("mesh", ["a"], {"degree_max": 1.5}, "whole number"),
         ("mesh", ["a"], {"non_members": "maybe"}, "refuse, allow"),
         ("mesh", ["a"], {"in_flight": "drop"}, "deliver, return"),
         ("mesh", ["a"], {"adapt": 5}, "settings by name"),
@@ -151,15 +137,12 @@ PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES))
     links=st.lists(PAIRS, max_size=12),
     one_way=st.booleans(),
     acyclic=st.booleans(),
-    degree_max=st.integers(0, 4),
 )
 def test_validation_agrees_with_transitive_closure(
-    *, links: list[Pair], one_way: bool, acyclic: bool, degree_max: int
+    *, links: list[Pair], one_way: bool, acyclic: bool
 ) -> None:
     """That is simple code, which shares nothing with the validation."""
-    topology = make_topology(
-        "graph", NODES, links=links, one_way=one_way, acyclic=acyclic, degree_max=degree_max
-    )
+    topology = make_topology("graph", NODES, links=links, one_way=one_way, acyclic=acyclic)
 
     rules = {one.rule for one in find_problems(topology)}
 
@@ -173,9 +156,6 @@ def test_validation_agrees_with_transitive_closure(
     assert ("orphan" in rules) == bool(alone)
     assert ("disconnected" in rules) == (len([part for part in parts if len(part) > 1]) > 1)
     assert ("cycle" in rules) == (acyclic and has_cycle(links, parts, one_way=one_way))
-    over = any(sum(n in pair for pair in {tuple(sorted(p)) for p in links}) > degree_max
-               for n in NODES)  # fmt: skip
-    assert ("degree" in rules) == (degree_max > 0 and over)
 
 
 @given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())
@@ -211,17 +191,6 @@ def test_a_reported_cycle_follows_the_links(*, links: list[Pair], one_way: bool)
     path = find_cycle(linked, one_way=one_way)
 
     assert all(node in linked[path[at - 1]] for at, node in enumerate(path))
-
-
-@given(st.integers(1, 12), st.integers(0, 10_000))
-def test_articulation_points_agree_with_networkx(size: int, seed: int) -> None:
-    """Graphs with cycles have cases that trees and stars lack."""
-    drawn = nx.relabel_nodes(nx.gnp_random_graph(size, 0.3, seed=seed), str)
-    drawn = drawn.subgraph(max(nx.connected_components(drawn), key=len))
-
-    found = articulation_points(make_graph(drawn, drawn.edges, one_way=False))
-
-    assert found == set(nx.articulation_points(drawn))
 
 
 def closure(pairs: set[Pair]) -> set[Pair]:
@@ -267,34 +236,3 @@ def test_members_are_taken_from_the_options() -> None:
     assert graph("ab", "bc").members == ("a", "b", "c")
     assert make_topology("tree", reports={"b": "a", "c": "b"}).members == ("a", "b", "c")
     assert make_topology("groups", groups=[["a", "b"], ["c"]]).members == ("a", "b", "c")
-
-
-# -- metrics ---------------------------------------------------------------------------------------
-
-
-def test_metrics_show_single_points_of_failure() -> None:
-    """As `coordq fleet topology check` prints them."""
-    star, ring = measure(make_topology("star", AB)), measure(make_topology("ring", AB))
-    tree, mesh = measure(make_topology("tree", AB, fanout=2)), measure(make_topology("mesh", AB))
-
-    assert (star.single_points_of_failure, star.diameter, star.most_links) == (("a",), 2, 5)
-    assert (ring.single_points_of_failure, ring.diameter, ring.links) == ((), 3, 6)
-    assert (tree.single_points_of_failure, tree.diameter) == (("a", "b", "c"), 4)
-    assert (mesh.single_points_of_failure, mesh.diameter, mesh.links) == ((), 1, 15)
-
-
-@given(st.integers(1, 30), st.sampled_from(["mesh", "star", "tree", "groups"]))
-def test_metrics_agree_with_networkx(size: int, kind: str) -> None:
-    """Some are known from the kind, and not measured."""
-    topology = make_topology(kind, [f"a{n}" for n in range(size)])
-    drawn = nx.Graph(list(topology.all_links()))
-    drawn.add_nodes_from(topology.members)
-
-    seen = measure(topology)
-
-    assert seen.links == drawn.number_of_edges()
-    assert seen.diameter == nx.diameter(drawn)
-    assert set(seen.single_points_of_failure) == set(nx.articulation_points(drawn))
-    assert dict(count_links(topology)) | {one: 0 for one in topology.members if size == 1} == dict(
-        drawn.degree()
-    )
