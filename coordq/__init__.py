@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.work_history.event_rules import MemoryRule as MemoryRule
     from coordq.coordination.plans._sync.plan import Plan as Plan
     from coordq.coordination.plans.calls import PlanInfo as PlanInfo
-    from coordq.coordination.plans.crdt.item_state import PlanChange as PlanChange
-    from coordq.coordination.plans.model import PlanConflict as PlanConflict
+    from coordq.coordination.plans.crdt.model import PlanChange as PlanChange
+    from coordq.coordination.plans.crdt.model import PlanConflict as PlanConflict
     from coordq.coordination.plans.model import PlanItem as PlanItem
     from coordq.coordination.plans.plan import AsyncPlan as AsyncPlan
     from coordq.coordination.plans.plan_view import PlanView as PlanView
@@ -146,8 +146,8 @@ _MODULE_OF = {
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.tasks.options",
     "Plan": "coordq.coordination.plans._sync.plan",
-    "PlanChange": "coordq.coordination.plans.crdt.item_state",
-    "PlanConflict": "coordq.coordination.plans.model",
+    "PlanChange": "coordq.coordination.plans.crdt.model",
+    "PlanConflict": "coordq.coordination.plans.crdt.model",
     "PlanInfo": "coordq.coordination.plans.calls",
     "PlanItem": "coordq.coordination.plans.model",
     "PlanMilestone": "coordq.coordination.plans.progress",

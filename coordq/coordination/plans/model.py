@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, Generic, Never, TypeVar
 
 from coordq.base.durations import parse_duration
-from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.conflicts import read_hash
@@ -244,26 +242,3 @@ def _read_writes(
     for target in state.keys("reads."):
         if target not in targets:
             yield FieldWrite(state.name, f"reads.{target}", "unset")
-
-
-@dataclass(frozen=True, slots=True)
-class PlanConflict(JSONFields):
-    """Something that a merge could not settle without a loss, or that somebody should look at."""
-
-    id: str
-    """The same on every replica."""
-    kind: str
-    """`concurrent-write`: another write to the field, or the removal of the item, was kept.
-    `not-repeated`: the field had changed when the writer came back across a trim.
-    `stale-read`: `other`, which the item was based on, has changed or is stale itself.
-    `similar`: `other` has nearly the same title. Nothing is lost by the last two."""
-    item: str
-    field: str
-    kept: Any = None
-    lost: Any = None
-    """Like `kept`, it is shortened to the start of its JSON if that is over 4,096 characters."""
-    kept_by: str = ""
-    lost_by: str = ""
-    at_ms: int = 0
-    """When the write of `lost_by` was made."""
-    other: str = ""

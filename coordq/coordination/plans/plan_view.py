@@ -9,8 +9,8 @@ from typing import Any
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.coordination.plans.crdt.edits import FieldWrite
-from coordq.coordination.plans.crdt.item_state import PlanChange
-from coordq.coordination.plans.model import PlanConflict, PlanItem, item_id, item_writes
+from coordq.coordination.plans.crdt.model import PlanChange, PlanConflict
+from coordq.coordination.plans.model import PlanItem, item_id, item_writes
 from coordq.coordination.plans.shared_values import (
     ReplicaProtocol,
     SharedCounter,

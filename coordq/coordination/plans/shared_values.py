@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from coordq.coordination.plans.crdt.generation import PlanGeneration
     from coordq.coordination.plans.crdt.item_state import ItemState
-    from coordq.coordination.plans.model import PlanConflict
+    from coordq.coordination.plans.crdt.model import PlanConflict
 
 _WORDS_COMPARED_MAX: Final = 2000
 """Longer texts are compared by lines: the time for it grows with the square."""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from coordq.base.tokenizer import STOP_WORDS, words
 from coordq.coordination.plans.crdt.edits import hash_of
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanConflict
 from coordq.fleet.routing.similarity.key_terms import differs, numbers, signature
 
 THRESHOLD: Final = 0.75

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanConflict
 
 VALUE_MAX: Final = 1000
 """A value whose JSON has more characters is stored as text, cut to so many."""

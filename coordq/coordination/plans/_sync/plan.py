@@ -9,8 +9,7 @@ from typing import Any, Self
 
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.crdt.item_state import PlanChange
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator

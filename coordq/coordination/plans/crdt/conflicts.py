@@ -9,7 +9,7 @@ from typing import Final
 from coordq.coordination.plans.crdt.edits import both_from_tasks, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import AppliedWrite
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanConflict
 
 KEPT_BYTES: Final = 256 * 1024
 """The latest lost writes survive a trim, up to this much JSON: about 1,400 with short values."""

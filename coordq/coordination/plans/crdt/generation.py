@@ -12,8 +12,8 @@ from coordq.coordination.plans.crdt.edit_order import compare_trimmed, extended_
 from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, read_edit
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
 from coordq.coordination.plans.crdt.loro_document import Clock, EditPosition, LoroDocument
+from coordq.coordination.plans.crdt.model import PlanConflict
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot
-from coordq.coordination.plans.model import PlanConflict
 from coordq.fleet.bus.causal.clock import CausalRelation
 
 WRITERS_KEPT: Final = 4096

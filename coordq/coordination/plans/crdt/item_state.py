@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect, insort
 from copy import deepcopy
-from dataclasses import dataclass
 from fractions import Fraction
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.coordination.plans.crdt.edits import (
     FieldWrite,
@@ -24,6 +23,7 @@ from coordq.coordination.plans.crdt.edits import (
     to_json,
 )
 from coordq.coordination.plans.crdt.loro_document import EditPosition
+from coordq.coordination.plans.crdt.model import PlanChange
 
 HISTORY_KEPT: Final = 20
 """The latest changes of an item that survive a trim, beside the last write of each field."""
@@ -31,27 +31,6 @@ _OLD_VALUE_MAX: Final = 1024
 """Characters of JSON; a larger value that is no longer current does not survive a trim."""
 _POSITION: Final = attrgetter("position")
 IN_SNAPSHOT: Final = EditPosition(-1, 0, 0)
-
-
-@dataclass(frozen=True, slots=True)
-class PlanChange(JSONFields):
-    """One field that one edit has changed."""
-
-    item: str
-    """The id of an item; for a shared value its kind and name, such as `map/settings`."""
-    field: str
-    """Such as `status`, `labels`, `counters.minutes`, `fields.url`; `exists` for add and remove."""
-    action: str
-    """`set` or `unset`; `add` or `discard` for a label; `increment`; `splice` for text; `conflict`
-    for a write that was not repeated after a trim."""
-    value: Any
-    """The new value, the label, the amount, or a list of `[start, deleted, inserted]`."""
-    by: str
-    at_ms: int
-    """Milliseconds since 1970 by the writer's clock. It never decides which write is kept."""
-    edit: str
-    """The id of the edit: `writer#number`, an entry of the plan's vector clock. Like `by`, it is
-    empty if a trim has dropped the edit before this replica saw it."""
 
 
 class AppliedWrite(NamedTuple):

@@ -21,8 +21,9 @@ from coordq.coordination.plans.crdt.edits import (
     read_edit,
 )
 from coordq.coordination.plans.crdt.generation import PlanGeneration
-from coordq.coordination.plans.crdt.item_state import AppliedWrite, PlanChange
+from coordq.coordination.plans.crdt.item_state import AppliedWrite
 from coordq.coordination.plans.crdt.loro_document import Clock, includes, is_peer_blocked
+from coordq.coordination.plans.crdt.model import PlanChange, PlanConflict
 from coordq.coordination.plans.crdt.rebase import (
     OwnEdit,
     is_forgotten,
@@ -31,7 +32,6 @@ from coordq.coordination.plans.crdt.rebase import (
     repeated,
 )
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
-from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.similar_titles import SimilarTitles
 from coordq.errors import InvalidInput, NotFound, PayloadTooLarge, Refused, UnrecognizedData

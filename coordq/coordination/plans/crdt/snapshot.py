@@ -10,7 +10,7 @@ from typing import Final
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.coordination.plans.crdt.edits import is_json, to_json
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanConflict
 from coordq.errors import UnrecognizedData
 
 _UNPACKED_MAX: Final = 512 * 1024 * 1024

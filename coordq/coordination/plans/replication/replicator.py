@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar, cast
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.crdt.item_state import PlanChange
+from coordq.coordination.plans.crdt.model import PlanChange
 from coordq.coordination.plans.replication.replica_sync import ReplicaSync
 from coordq.coordination.plans.runs.follower import RunFollower
 from coordq.coordination.plans.runs.runner import ItemRuns

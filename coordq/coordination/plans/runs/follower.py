@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from coordq.base.untrusted_data import log_unreadable
-from coordq.coordination.plans.crdt.item_state import PlanChange
+from coordq.coordination.plans.crdt.model import PlanChange
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns

@@ -11,8 +11,8 @@ from coordq.interfaces.cli.views.text_format import format_size, format_time, js
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.calls import PlanInfo
-    from coordq.coordination.plans.crdt.item_state import PlanChange
-    from coordq.coordination.plans.model import PlanConflict, PlanItem
+    from coordq.coordination.plans.crdt.model import PlanChange, PlanConflict
+    from coordq.coordination.plans.model import PlanItem
     from coordq.coordination.plans.progress import PlanMilestone, PlanProgress
 
 PLAN_COLUMNS: Final = (Column("Plan"), Column("Updated"), Column("Size", right=True))

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from coordq.fleet.topology._sync.current import set_topology
 
 from coordq import Client, connect, connect_async
 from coordq.coordination.consensus._sync.fleet_store import FleetStore
 from coordq.engine import keys
 from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
+from coordq.fleet.topology._sync.current import set_topology
 from tests.coordination.consensus.fleet.binding import confirmation, empty_redis, expire_leader
 from tests.lua_keys import lua_key
 

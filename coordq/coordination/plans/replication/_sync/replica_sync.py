@@ -17,7 +17,7 @@ from typing import Final
 from coordq.base.ids import new_id
 from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
-from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.crdt.model import PlanConflict
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import StoredPlan, new_replica
 from coordq.coordination.plans.stored_conflicts import write_conflict
