@@ -33,15 +33,11 @@ if not state then
   }
 end
 
-local function all_tags(entry)
-  local tags, seen = {}, {}
-  for tag in string.gmatch(entry.tags .. ',' .. ARGV[8], '[^,]+') do
-    if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
-  end
-  return tags
+local tags, seen = {}, {}
+for tag in string.gmatch(state.tags .. ',' .. ARGV[8], '[^,]+') do
+  if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
 end
-
-if #all_tags(state) > tonumber(ARGV[13]) then return { 'tags' } end
+if #tags > tonumber(ARGV[13]) then return { 'tags' } end
 
 local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
 local bytes = stored == '' and #body or #stored + #vector
@@ -50,7 +46,7 @@ if tier ~= state.tier then
   local others = memory.total('bytes') - (state.counted and state.counted.bytes or 0)
   if too_many or others + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
 end
-local needs_room = stored == '' or #table.concat(all_tags(state), ',') > #state.tags
+local needs_room = stored == '' or #table.concat(tags, ',') > #state.tags
 if needs_room and not memory.fits(#body, 1) then return { 'maxmemory', memory.limit(), tier } end
 
 if stored == '' then
@@ -70,7 +66,7 @@ end
 redis.call('ZADD', root .. 'indexed', 0, id)
 state.tier, state.bytes = tier, bytes
 if tonumber(ARGV[7]) > tonumber(state.importance) then state.importance = ARGV[7] end
-state.tags, state.count, state.used_ms = table.concat(all_tags(state), ','), state.count + 1, now
+state.tags, state.count, state.used_ms = table.concat(tags, ','), state.count + 1, now
 if old and old.superseded_by == '' then
   old.superseded_by, state.superseded_by = id, ''
   memory.update(old_id, old)

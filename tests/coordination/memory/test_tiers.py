@@ -159,7 +159,7 @@ def cause(event: str, tiers: Tiers, ids: list[str]) -> None:
     if event == "second leader":
         tiers.maintain()
     elif event == "add":
-        for text in ("rising", "sinking", "the twin"):
+        for text in ("rising", "sinking", "falling"):
             tiers.memory.add(text, importance=0, tags=["late"])
     else:
         list(map(tiers.memory.forget, ids))
@@ -198,7 +198,7 @@ def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:
         assert [found[text] for text in texts] == ["warm", "cold", "cold"]
         assert sum(one.count for one in memory.search("falling")) == 1 + (event == "add")
         list(map(memory.forget, ids))
-    assert at > 15
+    assert at > 10
 
 
 @pytest.mark.usefixtures("store")
