@@ -75,7 +75,7 @@ def test_rows_come_back_as_they_were_put(connect: Callable[[], Store]) -> None:
 
     assert other.get("abcd") == {one.id: one for one in rows}
     assert other.page("a", 1) == rows[1:2]
-    assert other.counts() == {("", "global", "episodic"): 3}
+    assert len(other.page("", 10)) == 3
     assert ids(other.match("w17", ALL, 5)) == ["b"]
 
 
@@ -149,7 +149,6 @@ def test_filters_apply_before_the_limit(store: Store) -> None:
     ):
         assert ids(store.match("deploy", where, 2)) == ids(store.match("", where, 2)) == ["a"]
         assert ids(store.nearest(EAST, "e", where, 2)) == ["a"]
-    assert ids(store.match("", RowFilter(hidden=True), 1)) == ["hidden"]
 
 
 def test_nearest_follows_the_writes_of_others(connect: Callable[[], Store]) -> None:

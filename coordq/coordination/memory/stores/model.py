@@ -7,6 +7,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+COLUMNS: Final = (
+    "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
+)
+"""The fields of a row before its vector, in their order, as both stores name them in SQL."""
 TOMBSTONE_US: Final = 30 * 86_400 * 1_000_000
 """How long a store refuses old versions of a forgotten row. Versions are times in microseconds."""
 
@@ -33,7 +37,10 @@ class MemoryRow:
 
 @dataclass(frozen=True, slots=True)
 class RowFilter:
-    """A row must have one of the types, one of the scopes and all tags; empty means any."""
+    """A row must have one of the types, one of the scopes and all tags; empty means any.
+
+    Hidden rows never pass.
+    """
 
     types: tuple[str, ...] = ()
     scopes: tuple[str, ...] = ()
@@ -41,8 +48,6 @@ class RowFilter:
     tags: tuple[str, ...] = ()
     min_importance: float = 0.0
     min_agreement: float | None = None
-    hidden: bool = False
-    """Whether hidden rows are included."""
 
 
 class MemoryStoreProtocol(Protocol):
@@ -85,9 +90,6 @@ class MemoryStoreProtocol(Protocol):
 
     def page(self, after_id: str, limit: int) -> list[MemoryRow]:
         """Rows in the order of their ids."""
-
-    def counts(self) -> dict[tuple[str, str, str], int]:
-        """The number of rows by namespace, scope and type. It reads all rows."""
 
     def close(self) -> None:
         """Closes the connection; the next call opens a new one."""

@@ -21,6 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from coordq.base import clock
 from coordq.coordination.memory.stores.model import (
+    COLUMNS,
     TOMBSTONE_US,
     MemoryRow,
     RowFilter,
@@ -60,12 +61,9 @@ CREATE TABLE {s}.tombstones (id text PRIMARY KEY, version bigint NOT NULL);
 CREATE INDEX ON {s}.tombstones (version);
 CREATE TABLE {s}.store AS SELECT left(md5(gen_random_uuid()::text), 16) AS identity;
 """
-_COLUMNS: Final = (
-    "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
-)
-_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS}, ''::text, NULL::bytea FROM {{s}}.entries WHERE "
+_WITHOUT_VECTOR: Final = f"SELECT {COLUMNS}, ''::text, NULL::bytea FROM {{s}}.entries WHERE "
 _SELECT: Final = f"""
-SELECT {_COLUMNS},
+SELECT {COLUMNS},
     embedder, (SELECT vector_send(embedding) FROM {{s}}.vectors v WHERE v.id = e.id)
 FROM {{s}}.entries e WHERE """
 _UPSERT: Final = """
@@ -185,10 +183,6 @@ class PostgresStore:
 
     def page(self, after_id: str, limit: int) -> list[MemoryRow]:
         return self._run(lambda db: _rows(db, "id > %s ORDER BY id LIMIT %s", after_id, limit))
-
-    def counts(self) -> dict[tuple[str, str, str], int]:
-        query = "SELECT namespace, scope, type, count(*) FROM {s}.entries GROUP BY 1, 2, 3"
-        return {found[:3]: found[3] for found in self._run(lambda db: db.query(query))}
 
     def close(self) -> None:
         self._check_fork()
@@ -387,7 +381,6 @@ def _rows(
 
 def _condition(where: RowFilter) -> tuple[str, list[Any]]:
     parts: list[tuple[str, Any]] = [
-        ("hidden <= %s", where.hidden),
         ("importance >= %s", where.min_importance or None),
         ("agreement >= %s", where.min_agreement),
         ("namespace = %s", where.namespace),
@@ -396,4 +389,4 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("tags @> %s", list(where.tags) or None),
     ]
     used = [part for part in parts if part[1] is not None]
-    return " AND ".join(text for text, _ in used), [value for _, value in used]
+    return " AND ".join(["NOT hidden", *(text for text, _ in used)]), [value for _, value in used]

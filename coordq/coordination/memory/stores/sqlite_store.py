@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 from coordq.base import clock
 from coordq.coordination.memory.stores.model import (
+    COLUMNS,
     TOMBSTONE_US,
     MemoryRow,
     RowFilter,
@@ -62,12 +63,9 @@ CREATE TABLE IF NOT EXISTS store AS SELECT '{identity}' AS identity;
 PRAGMA user_version = 1;
 COMMIT;
 """
-_COLUMNS: Final = (
-    "n, id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
-)
-_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS} FROM entries CROSS JOIN bodies USING (n) WHERE "
+_WITHOUT_VECTOR: Final = f"SELECT n, {COLUMNS} FROM entries CROSS JOIN bodies USING (n) WHERE "
 _SELECT: Final = f"""
-SELECT {_COLUMNS}, embedder, coalesce(vector, x'')
+SELECT n, {COLUMNS}, embedder, coalesce(vector, x'')
 FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
 _IN: Final = "IN (SELECT value FROM json_each(?))"
 _stores: Final[WeakSet[SQLiteStore]] = WeakSet()
@@ -175,11 +173,6 @@ class SQLiteStore:
     def page(self, after_id: str, limit: int) -> list[MemoryRow]:
         with self._transaction() as db:
             return list(_rows(db, "id > ? ORDER BY id LIMIT ?", after_id, limit).values())
-
-    def counts(self) -> dict[tuple[str, str, str], int]:
-        query = "SELECT namespace, scope, type, count(*) FROM entries GROUP BY 1, 2, 3"
-        with self._transaction() as db:
-            return {found[:3]: found[3] for found in db.execute(query)}
 
     def close(self) -> None:
         with self._lock:
@@ -342,7 +335,6 @@ def _rows(
 
 def _condition(where: RowFilter) -> tuple[str, list[Any]]:
     parts: list[tuple[str, Any]] = [
-        ("hidden <= ?", where.hidden),
         ("importance >= ?", where.min_importance or None),
         ("agreement >= ?", where.min_agreement),
         ("namespace = ?", where.namespace),
@@ -351,4 +343,4 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
     ]
     used = [part for part in parts if part[1] is not None]
-    return " AND ".join(text for text, _ in used), [value for _, value in used]
+    return " AND ".join(["NOT hidden", *(text for text, _ in used)]), [value for _, value in used]
