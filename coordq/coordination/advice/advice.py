@@ -38,8 +38,6 @@ from coordq.coordination.advice.requirements import (
     check_requirements,
 )
 
-STRATEGIES: Final = ("raft", "gossip", "byzantine", "hierarchical", "hybrid", "none")
-
 VOTERS_DEFAULT: Final = 5
 """The default: one may be down for an upgrade while another one crashes. Fewer if there are fewer
 agents."""

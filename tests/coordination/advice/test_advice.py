@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.coordination.advice.advice import STRATEGIES, advise_consensus
+from coordq.coordination.advice.advice import advise_consensus
 from coordq.coordination.advice.requirements import CONSISTENCIES, FAULTS, ON_PARTITION, VOTERS_MAX
 from coordq.errors import InvalidInput, InvalidOption, is_error
 from tests.raising import raises_code
@@ -148,7 +148,7 @@ def test_sizes_fit_together(needs: dict[str, Any]) -> None:
             raise
         return
 
-    assert advice.strategy in STRATEGIES
+    assert advice.strategy in {"raft", "gossip", "byzantine", "hierarchical", "hybrid", "none"}
     assert advice.reasons
     assert advice.limitations
     assert advice.to_json()["setup"]

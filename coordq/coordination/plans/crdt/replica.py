@@ -65,8 +65,9 @@ class Replica:
 
     me: the name under which edits appear. peer: a random number of 63 bits that no other replica
     has, not even after a restart or a fork. window_ms: concurrent writes further apart are not
-    reported; None reports all; it must be the same on all replicas. on_edit: called after each
-    local edit, with `lock` held. Raises UnrecognizedData for a damaged snapshot.
+    reported; None reports all; it must be the same on all replicas.
+
+    Raises UnrecognizedData for a damaged snapshot.
     """
 
     def __init__(
@@ -77,12 +78,12 @@ class Replica:
         now_ms: Callable[[], int],
         snapshot: bytes | None = None,
         window_ms: int | None = None,
-        on_edit: Callable[[], object] | None = None,
     ) -> None:
         self.me = check_name("agent", me)
         self.writer = f"{peer:x}"
         self.lock = threading.RLock()
-        self.on_edit = on_edit
+        self.on_edit: Callable[[], object] | None = None
+        """Called after each local edit, with `lock` held."""
         self.read_only = ""
         """Why edits are refused; "" if they are not."""
         self._now_ms = now_ms
@@ -139,17 +140,6 @@ class Replica:
             return bool(copies) and all(copies) and self._resend is None
 
     @property
-    def edits(self) -> int:
-        """How many edits there are since the snapshot. Memory grows with them until a trim."""
-        return len(self.generation.positions)
-
-    @property
-    def waiting(self) -> bool:
-        """Whether a delta has arrived whose predecessor has not."""
-        with self.lock:
-            return self.generation.document.waiting
-
-    @property
     def is_indexing(self) -> bool:
         """Whether `take_conflicts` needs more calls to compare all titles."""
         return bool(self._titles_due)
@@ -158,11 +148,6 @@ class Replica:
         """A hash of all values. A trim does not change it."""
         with self.lock:
             return f"{self.generation.digest():032x}"
-
-    def version(self) -> dict[str, int]:
-        """The vector clock: the number of the last edit of each writer."""
-        with self.lock:
-            return {writer: number for writer, (number, _) in self.generation.writers.items()}
 
     @contextmanager
     def acting_as(self, name: str) -> Iterator[None]:

@@ -4,18 +4,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanCursor, PlanInfo
-from coordq.coordination.plans.replication.stored_plan import StoredPlan, first_cursor, new_replica
+from coordq.coordination.plans.replication.stored_plan import StoredPlan
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound, UnrecognizedData
-
-if TYPE_CHECKING:
-    from coordq.coordination.plans.crdt.replica import Replica
 
 CHUNK_BYTES: Final = 256 * 1024
 
@@ -67,14 +64,6 @@ async def store_snapshot(
         if not await engine.run(calls.stage_chunk(at, snapshot_id, number, chunk)):
             break
     return bool(await engine.run(calls.finish_trim(at, snapshot_id, len(starts), len(snapshot))))
-
-
-async def read_plan(engine: AsyncEngine, name: str) -> Replica:
-    """Returns a copy of a plan that neither sends nor receives. Raises like `load`."""
-    stored = await load(engine, first_cursor(name, engine.shards))
-    replica = new_replica("reader", stored.snapshot)
-    replica.merge(stored.deltas)
-    return replica
 
 
 async def list_plans(engine: AsyncEngine) -> list[PlanInfo]:

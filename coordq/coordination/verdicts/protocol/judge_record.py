@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import ClassVar, Final
 
@@ -37,10 +37,6 @@ class JudgeRecord(JSONFields):
     """It gave another answer, or rejected the decided one."""
     failed_proposals: int = 0
     """Its view as the primary failed, and a later view decided."""
-
-    def __add__(self, other: JudgeRecord) -> JudgeRecord:
-        names = (field.name for field in fields(self))
-        return JudgeRecord(*(getattr(self, name) + getattr(other, name) for name in names))
 
     @property
     def agreement(self) -> float | None:

@@ -54,7 +54,7 @@ class TerminalDashboard:
         self._rates: deque[float] = deque(maxlen=HISTORY)
         self._last: tuple[float, int] | None = None
 
-    def draw(self, *, title: str = "") -> RenderableType:
+    def draw(self) -> RenderableType:
         """The view as it is now."""
         engine = self._client.engine
         stats = add_backlog(engine, self._client.stats())
@@ -65,7 +65,7 @@ class TerminalDashboard:
         dead = name_jobs(engine, dead) if engine.address.kind != "cluster" else dead
         self._measure(stats)
         parts: list[RenderableType] = [
-            styled(title or f"coordq {self._client.namespace}", style="bold"),
+            styled(f"coordq {self._client.namespace}", style="bold"),
             *(styled(line.text, style=line.style) for line in fleet_lines(fleet)),
             styled(summary_line(stats)),
             self._throughput(),
