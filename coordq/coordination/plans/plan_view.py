@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.coordination.plans.crdt.edits import FieldWrite
 from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanItem, item_id, item_writes
 from coordq.coordination.plans.shared_values import (
-    ReplicaProtocol,
     SharedCounter,
     SharedMap,
     SharedRegister,
@@ -21,11 +20,14 @@ from coordq.coordination.plans.shared_values import (
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.fleet.bus.causal.clock import CausalRelation
 
+if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.replica import Replica
+
 
 class PlanView:
     """The items and shared values of a plan, as one replica knows them."""
 
-    def __init__(self, replica: ReplicaProtocol) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
     def add(self, item: str, /, **values: Any) -> PlanItem:

@@ -6,11 +6,11 @@ Each object is a live handle: a read gives a copy of the current value, and a wr
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, MutableMapping, MutableSet, Sequence
+from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
 from contextlib import contextmanager
 from difflib import SequenceMatcher
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.names import KEY_MAX
 from coordq.base.number_validation import is_whole
@@ -18,27 +18,11 @@ from coordq.coordination.plans.crdt.edits import FieldWrite, invalid
 from coordq.errors import NotFound
 
 if TYPE_CHECKING:
-    from threading import RLock
-
-    from coordq.coordination.plans.crdt.generation import PlanGeneration
     from coordq.coordination.plans.crdt.item_state import ItemState
-    from coordq.coordination.plans.model import PlanConflict
+    from coordq.coordination.plans.crdt.replica import Replica
 
 _WORDS_COMPARED_MAX: Final = 2000
 """Longer texts are compared by lines: the time for it grows with the square."""
-
-
-class ReplicaProtocol(Protocol):
-    """What handles need of a `Replica`."""
-
-    lock: RLock
-    generation: PlanGeneration
-
-    def edit(self, writes: Sequence[FieldWrite]) -> None: ...
-    def digest(self) -> str: ...
-    def conflicts(self) -> list[PlanConflict]: ...
-    def is_stale(self, item: str) -> bool: ...
-    def at(self, at_ms: int) -> ReplicaProtocol: ...
 
 
 def item_not_found(item: object) -> NotFound:
@@ -54,7 +38,7 @@ def item_not_found(item: object) -> NotFound:
 class StateHandle:
     """Refers to an item or shared value by name, so it stays valid across trims."""
 
-    def __init__(self, replica: ReplicaProtocol, name: str, field: str = "") -> None:
+    def __init__(self, replica: Replica, name: str, field: str = "") -> None:
         self._replica, self._name, self._field = replica, name, field
 
     @contextmanager

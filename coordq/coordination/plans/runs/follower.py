@@ -9,38 +9,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.untrusted_data import log_unreadable
-from coordq.coordination.plans.crdt.replica import Replica
-from coordq.coordination.plans.model import PlanChange
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
 from coordq.engine.call import chunks
 from coordq.errors import InvalidInput, ReadOnly
 
+if TYPE_CHECKING:
+    from coordq.coordination.plans.replication.replicator import Replicator
+
 ROUND_MS: Final = 1000
-
-
-class ReplicatorProtocol(Protocol):
-    """What following needs of a `Replicator`."""
-
-    replica: Replica
-
-    def check_online(self) -> None:
-        """Raises unless the plan is open and online."""
-
-    async def catch_up(self) -> None:
-        """Receives the edits that Redis has."""
-
-    def recent_changes(self) -> list[PlanChange] | None:
-        """Returns the changes since the last call; None if they are not known."""
 
 
 class RunFollower:
     """Follows the runs of one open plan, on the client's plan thread."""
 
-    def __init__(self, replicator: ReplicatorProtocol, runs: ItemRuns) -> None:
+    def __init__(self, replicator: Replicator, runs: ItemRuns) -> None:
         self.runs = runs
         self._replicator, self._replica = replicator, replicator.replica
         self._lock = asyncio.Lock()

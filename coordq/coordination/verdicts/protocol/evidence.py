@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from coordq.coordination.verdicts.protocol.encoding import (
     canonical_json,
@@ -15,17 +15,8 @@ from coordq.coordination.verdicts.protocol.encoding import (
 from coordq.coordination.verdicts.protocol.messages import SignedVote, vote_context
 from coordq.errors import InvalidInput
 
-
-class JudgeKeysProtocol(Protocol):
-    """What evidence is checked against: a JudgeList."""
-
-    @property
-    def namespace(self) -> str: ...
-
-    @property
-    def group(self) -> str: ...
-
-    def public_key_of(self, name: str) -> str | None: ...
+if TYPE_CHECKING:
+    from coordq.coordination.verdicts.protocol.judge_list import JudgeList
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,20 +29,20 @@ class Evidence:
     first: SignedVote
     second: SignedVote
 
-    def verify(self, judge_list: JudgeKeysProtocol) -> None:
+    def verify(self, judge_list: JudgeList) -> None:
         """Checks it offline against a list that you trust.
 
         Raises InvalidInput (invalid-evidence).
         """
-        key = judge_list.public_key_of(self.judge)
+        judge, votes = judge_list.get(self.judge), (self.first, self.second)
         context = vote_context(
             judge_list.namespace, judge_list.group, self.list_version, self.decision_id
         )
-        if key is None:
+        if judge is None:
             problem = "that judge is not on the list"
         elif not self.first.contradicts(self.second):
             problem = "its two votes do not contradict each other"
-        elif not all(vote.is_signed_by(context, key) for vote in (self.first, self.second)):
+        elif not all(vote.is_signed_by(context, judge.public_key) for vote in votes):
             problem = f"that judge did not sign both votes in the group {judge_list.group!r}"
         else:
             return

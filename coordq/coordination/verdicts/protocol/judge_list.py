@@ -138,10 +138,6 @@ class JudgeList(JSONFields):
         """Returns a judge, also an excluded one; None if it is not listed."""
         return next((judge for judge in self.judges if judge.name == name), None)
 
-    def public_key_of(self, name: str) -> str | None:
-        judge = self.get(name)
-        return judge.public_key if judge else None
-
     def admit(
         self, judge: JudgeInfo, operator: SigningKey, *, proof_of_work: int | None = None
     ) -> JudgeList:
