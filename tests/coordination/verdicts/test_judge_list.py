@@ -123,7 +123,7 @@ def test_a_key_is_replaced_in_the_smallest_group() -> None:
     """There the judge can neither be removed first, nor be admitted a second time."""
     judges(f"replace-key j0 {NEW} --key op")
 
-    assert read_judge_list("list").public_key_of("j0") == NEW
+    assert ("j0", NEW) in [(one.name, one.public_key) for one in read_judge_list("list").judges]
 
 
 def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
@@ -141,7 +141,7 @@ def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
             admit(NEW, proof_of_work=proof, file="b", group="b")
         with pytest.raises(coordq.CoordqError, match="no valid proof"):
             admit(KEYS[8].public_key, proof_of_work=proof)
-        assert admit(NEW, proof_of_work=proof).public_key_of("eve") == NEW
+        assert admit(NEW, proof_of_work=proof).judges[-1].public_key == NEW
         with pytest.raises(coordq.CoordqError, match="from 0 to 40"):
             client.judges.create(key="op", work_bits=41, file="c")
 
