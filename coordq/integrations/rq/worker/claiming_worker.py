@@ -261,12 +261,12 @@ class ClaimingWorker(_RQWorker):
         """The entry of the horse."""
         if self._forked_by:  # not if it is called in a process that somebody else has started
             horse.die_with_parent(self._forked_by)
-        self.death_penalty_class = horse.timeout_class(self.death_penalty_class)
         super().main_work_horse(job, queue)
 
     def perform_job(self, *args: Any, **kwargs: Any) -> bool:
         """Run a job, in a horse or in a worker without horses."""
-        self.death_penalty_class = horse.with_fork_exit(self.death_penalty_class)
+        in_horse = self.is_horse or bool(self._forked_by)  # a subclass may not set `is_horse`
+        self.death_penalty_class = horse.timeout_class(self.death_penalty_class, in_horse=in_horse)
         return super().perform_job(*args, **kwargs)
 
     def wait_for_horse(self) -> Any:

@@ -64,13 +64,13 @@ class WatchedDeathPenalty(_ForkExitMixin, UnixSignalDeathPenalty):
         super().cancel_death_penalty()
 
 
-def timeout_class(death_penalty: Any) -> Any:
-    """The class for timeouts in a horse: ours in place of RQ's default, else the given one."""
-    return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
+def timeout_class(death_penalty: Any, *, in_horse: bool) -> Any:
+    """Returns the class for timeouts, in whose block jobs and callbacks run.
 
-
-def with_fork_exit(death_penalty: Any) -> Any:
-    """The timeout class, but forks exit at the end of its block. Jobs and callbacks run in one."""
+    Forks exit at the end of that block. In a horse, our class replaces RQ's default.
+    """
+    if in_horse and death_penalty is UnixSignalDeathPenalty:
+        return WatchedDeathPenalty
     if not isinstance(death_penalty, type) or issubclass(death_penalty, _ForkExitMixin):
         return death_penalty
     return type(death_penalty.__name__, (_ForkExitMixin, death_penalty), {})
