@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from coordq.coordination.advice.advice import ConsensusAdvice as ConsensusAdvice
     from coordq.coordination.advice.advice import advise_consensus as advise_consensus
     from coordq.coordination.consensus._sync.api import ConsensusGroup as ConsensusGroup
+    from coordq.coordination.consensus._sync.api import LeaderTerm as LeaderTerm
     from coordq.coordination.consensus._sync.api import connect_consensus as connect_consensus
-    from coordq.coordination.consensus._sync.leader_term import LeaderTerm as LeaderTerm
     from coordq.coordination.consensus.api import AsyncConsensusGroup as AsyncConsensusGroup
+    from coordq.coordination.consensus.api import AsyncLeaderTerm as AsyncLeaderTerm
     from coordq.coordination.consensus.api import connect_consensus_async as connect_consensus_async
-    from coordq.coordination.consensus.election.model import LeaderInfo as LeaderInfo
-    from coordq.coordination.consensus.leader_term import AsyncLeaderTerm as AsyncLeaderTerm
+    from coordq.coordination.consensus.election import LeaderInfo as LeaderInfo
     from coordq.coordination.consensus.log._sync.api import ConsensusLog as ConsensusLog
     from coordq.coordination.consensus.log.api import AsyncConsensusLog as AsyncConsensusLog
     from coordq.coordination.consensus.log.model import LogEntry as LogEntry
-    from coordq.coordination.consensus.registry.model import RegistryEntry as RegistryEntry
+    from coordq.coordination.consensus.registry import RegistryEntry as RegistryEntry
     from coordq.coordination.gossip._sync.api import connect_gossip as connect_gossip
     from coordq.coordination.gossip.api import connect_gossip_async as connect_gossip_async
     from coordq.coordination.gossip.model import GossipEvent as GossipEvent
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.coordination.memory.records import ExpertVote as ExpertVote
     from coordq.coordination.memory.tiers.retention import TierExplanation as TierExplanation
-    from coordq.coordination.memory.work_history.assignment import Assignment as Assignment
-    from coordq.coordination.memory.work_history.event_rules import MemoryRule as MemoryRule
+    from coordq.coordination.memory.work_history.model import Assignment as Assignment
+    from coordq.coordination.memory.work_history.model import MemoryRule as MemoryRule
     from coordq.coordination.plans._sync.plan import Plan as Plan
     from coordq.coordination.plans.calls import PlanInfo as PlanInfo
     from coordq.coordination.plans.model import PlanChange as PlanChange
@@ -182,22 +182,22 @@ _MODULE_OF = {
     "connect_async": "coordq.connection",
     "AsyncConsensusGroup": "coordq.coordination.consensus.api",
     "AsyncConsensusLog": "coordq.coordination.consensus.log.api",
-    "AsyncLeaderTerm": "coordq.coordination.consensus.leader_term",
+    "AsyncLeaderTerm": "coordq.coordination.consensus.api",
     "ConsensusGroup": "coordq.coordination.consensus._sync.api",
     "ConsensusLog": "coordq.coordination.consensus.log._sync.api",
     "AddedEntry": "coordq.coordination.memory.model",
-    "Assignment": "coordq.coordination.memory.work_history.assignment",
-    "MemoryRule": "coordq.coordination.memory.work_history.event_rules",
+    "Assignment": "coordq.coordination.memory.work_history.model",
+    "MemoryRule": "coordq.coordination.memory.work_history.model",
     "TrackRecord": "coordq.fleet.agents.track_record",
     "MemoryEntry": "coordq.coordination.memory.model",
     "TierExplanation": "coordq.coordination.memory.tiers.retention",
     "MemoryStats": "coordq.coordination.memory.model",
     "ConsensusRecord": "coordq.coordination.memory.records",
     "ExpertVote": "coordq.coordination.memory.records",
-    "LeaderInfo": "coordq.coordination.consensus.election.model",
-    "LeaderTerm": "coordq.coordination.consensus._sync.leader_term",
+    "LeaderInfo": "coordq.coordination.consensus.election",
+    "LeaderTerm": "coordq.coordination.consensus._sync.api",
     "LogEntry": "coordq.coordination.consensus.log.model",
-    "RegistryEntry": "coordq.coordination.consensus.registry.model",
+    "RegistryEntry": "coordq.coordination.consensus.registry",
     "connect_consensus": "coordq.coordination.consensus._sync.api",
     "connect_consensus_async": "coordq.coordination.consensus.api",
     "connect_gossip": "coordq.coordination.gossip._sync.api",

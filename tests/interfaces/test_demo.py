@@ -14,8 +14,8 @@ import pytest
 from coordq.base.ids import created_ms, new_id
 from coordq.errors import CoordqError, InvalidOption
 from coordq.interfaces.cli.demo import fleet, run
+from coordq.interfaces.cli.demo.flow import find_sources
 from coordq.interfaces.cli.demo.run import run_demo
-from coordq.interfaces.cli.demo.sources import find_sources
 from coordq.interfaces.cli.demo.task_history import TaskHistory
 from coordq.work.tasks.events.model import Event
 from tests.waiting import wait_until

@@ -52,6 +52,13 @@ _NONE_NEEDED: Final = {
     "fixed-sequence": "a fixed sequence of steps leaves nothing to decide: submit it as a flow",
     "static-group": "members and roles that never change need no election: use a fleet file",
 }
+_PARTITIONED: Final = (
+    "A side of a partition without a majority of the voters cannot decide, and reads old values."
+)
+_CRASHES_ONLY: Final = (
+    "An agent that lies, or a voter restored from a backup, breaks it: it tolerates crashes only."
+)
+_TASKS_STAY: Final = "Tasks and messages stay in Redis, and are as durable as Redis keeps them."
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,15 +197,6 @@ def _majority(needs: ConsensusRequirements, *, group_size: int = 0) -> dict[str,
         "quorum": voters // 2 + 1,
         "tolerates": (voters - 1) // 2,
     }
-
-
-_PARTITIONED: Final = (
-    "A side of a partition without a majority of the voters cannot decide, and reads old values."
-)
-_CRASHES_ONLY: Final = (
-    "An agent that lies, or a voter restored from a backup, breaks it: it tolerates crashes only."
-)
-_TASKS_STAY: Final = "Tasks and messages stay in Redis, and are as durable as Redis keeps them."
 
 
 def _none(needs: ConsensusRequirements, rule: str) -> ConsensusAdvice:

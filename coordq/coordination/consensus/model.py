@@ -1,13 +1,8 @@
 """Registers, their JSON values, and the interface of a consensus store.
 
-A versioned register, and a compare-and-set on it that is safe to repeat.
-
-A writer that got no reply cannot know whether its write took effect. So a register keeps the ids of
-its latest writes: the writer repeats the write, and finds out whose write made the next version.
-
-Values in registers: JSON that reads back as it was written, or is refused.
-
-What a consensus store offers: a linearizable compare-and-set on named registers.
+A store offers a linearizable compare-and-set on named registers with versions. A writer that got no
+reply cannot know whether its write took effect. So a register keeps the ids of its latest writes:
+the writer repeats the write, and finds out whose write made the next version.
 """
 
 from __future__ import annotations
@@ -30,6 +25,9 @@ _HEADER: Final = struct.Struct(">3sQ?")
 _CHECKSUM_BYTES: Final = 4
 
 WriteOutcome = Literal["written", "conflict", "unknown"]
+JSON_BYTES_MAX: Final = 1_000_000
+"""Leaves room for a header in a register."""
+VALUE_BYTES_MAX: Final = 1024 * 1024
 
 
 def _checksum(content: bytes) -> bytes:
@@ -102,10 +100,6 @@ class RegisterWrite:
         return "written" if ours else "conflict"
 
 
-JSON_BYTES_MAX: Final = 1_000_000
-"""Leaves room for a header in a register."""
-
-
 def encode_value(value: Any, *, what: str = "The value") -> bytes:
     """Returns compact JSON. Raises InvalidInput (invalid-value), PayloadTooLarge."""
     try:
@@ -145,9 +139,6 @@ def unrecognized(key: str) -> UnrecognizedData:
         f"{key!r} in the consensus store holds data that coordq did not write. Use another name.",
         key=key,
     )
-
-
-VALUE_BYTES_MAX: Final = 1024 * 1024
 
 
 def check_value_size(key: str, write: RegisterWrite) -> None:

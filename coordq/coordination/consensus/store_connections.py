@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.coordination.consensus.election.campaign import Election, LeaderLease, LeaderObserver
+from coordq.coordination.consensus.election import Election, LeaderLease, LeaderObserver
 from coordq.coordination.consensus.log.slots import LogSlots
 from coordq.coordination.consensus.log.writer import LogWriter
 from coordq.coordination.consensus.model import ConsensusStoreProtocol

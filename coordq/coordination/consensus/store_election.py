@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
-from coordq.coordination.consensus.election.campaign import Election, LeaderLease
+from coordq.coordination.consensus.election import Election, LeaderLease
 from coordq.coordination.consensus.fleet_store import TIMEOUT_S, FleetStore
 from coordq.coordination.consensus.majority_guard import MajorityGuard
 from coordq.coordination.consensus.open_store import open_store

@@ -10,8 +10,12 @@ from typing import TYPE_CHECKING, Final, Self
 
 from coordq.base import clock, settings
 from coordq.base.addresses import parse_seeds
-from coordq.coordination.gossip.client_member import ClientMember, check_metadata
-from coordq.coordination.gossip.local_member import LocalMember, encode_broadcast
+from coordq.coordination.gossip.local_member import (
+    ClientMember,
+    LocalMember,
+    check_metadata,
+    encode_broadcast,
+)
 from coordq.coordination.gossip.model import GossipEvent, GossipMember
 from coordq.coordination.gossip.node import GossipSubscription
 from coordq.coordination.gossip.seed_reader import read_seeds

@@ -2,6 +2,8 @@
 
 Beside its node it has two threads. One reads events, answers queries and follows the key file. The
 other joins seeds and dead members again, so that the sides of a partition find each other.
+
+A client's member joins when it is first needed, and again after a fork.
 """
 
 from __future__ import annotations
@@ -33,7 +35,14 @@ from coordq.coordination.gossip.model import (
     GossipMember,
 )
 from coordq.coordination.gossip.node import GossipNode, GossipSubscription, kinship_version
-from coordq.errors import CoordqError, GossipUnreachable, InvalidInput, PayloadTooLarge
+from coordq.errors import (
+    ClientClosed,
+    CoordqError,
+    GossipUnreachable,
+    InvalidInput,
+    InvalidOption,
+    PayloadTooLarge,
+)
 
 KEY_FILE_S: Final = 0.5
 REJOIN_S: Final = 5.0
@@ -55,6 +64,7 @@ _QUERY: Final = b"report?"
 FindSeeds = Callable[[], Sequence[str]]
 
 _log = logging.getLogger("coordq.gossip")
+RESERVED_METADATA: Final = ("kind", "redis")
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,3 +315,51 @@ def encode_broadcast(data: object) -> bytes:
             "the bus, or broadcast where it can be found."
         )
     return data
+
+
+class ClientMember:
+    """Holds at most one member for each process. Calls block; threads may share it."""
+
+    def __init__(self, join: Callable[[], LocalMember]) -> None:
+        self._join = join
+        self._closed = False
+        self._members: dict[int, LocalMember] = {}
+        self._locks: dict[int, threading.Lock] = {}
+        """By process: after a fork nobody would release the parent's."""
+
+    @property
+    def joined(self) -> LocalMember | None:
+        """The member of this process, if it has joined."""
+        return self._members.get(os.getpid())
+
+    def join(self) -> LocalMember:
+        """Joins, unless another thread has. Raises GossipUnreachable and InvalidSetting."""
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
+            if self._closed:
+                raise ClientClosed("This client is closed. Connect again.")
+            if self.joined is None:
+                self._members[os.getpid()] = self._join()
+            return self._members[os.getpid()]
+
+    def close(self) -> None:
+        """Leaves, also if a thread is joining just now."""
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
+            self._closed = True
+            if (member := self._members.pop(os.getpid(), None)) is not None:
+                member.close()
+
+
+def check_metadata(changes: Mapping[str, object]) -> None:
+    """Raises InvalidOption for metadata that an application may not set."""
+    for key, value in changes.items():
+        if not key or not key.isprintable() or key in RESERVED_METADATA:
+            raise InvalidOption(
+                f"{key!r} cannot be set as gossip metadata: choose a printable key other than "
+                f"{' and '.join(RESERVED_METADATA)}.",
+                option=key,
+            )
+        if value is not None and not (isinstance(value, str) and value.isprintable()):
+            raise InvalidOption(
+                f"{key}={value!r:.60}: gossip metadata is printable text, or None to remove it.",
+                option=key,
+            )

@@ -111,8 +111,7 @@ def new_entry(
     """Checks the fields, and returns an entry that is not stored yet.
 
     Contents that differ only in case, white space or Unicode composition get the same id.
-    Raises InvalidInput (invalid-memory-entry), InvalidOption, InvalidInput (invalid-name),
-    PayloadTooLarge.
+    Raises InvalidInput (invalid-memory-entry, invalid-name), InvalidOption, PayloadTooLarge.
     """
     validation.check_text("content", content)
     data_json = validation.encode_data(data)

@@ -34,6 +34,8 @@ CHECK_S: Final = 2.0
 MAINTAIN_S: Final = 60.0
 """Seconds between checks of the tier of each entry in Redis; less if `TierMover.is_due`."""
 PAGE_PAUSE_S: Final = 0.05
+EVENTS_EVERY_S: Final = 0.2
+SETTINGS_EVERY_S: Final = 2.0
 
 
 class MemoryJanitor(LeaderService):
@@ -96,10 +98,6 @@ class MemoryJanitor(LeaderService):
             return None
         embedder = self._embedder = self._embedder or MemoryEmbedder()
         return embedder if embedder.load() and embedder.name == name else None
-
-
-EVENTS_EVERY_S: Final = 0.2
-SETTINGS_EVERY_S: Final = 2.0
 
 
 class WorkRecorder(ShardService):

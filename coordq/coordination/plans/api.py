@@ -18,9 +18,9 @@ from coordq.coordination.plans.plan import AsyncPlan
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
-from coordq.engine import async_concurrency as concurrency
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_concurrency import result_of, run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidOption
 from coordq.work.tasks import arguments
@@ -76,7 +76,7 @@ class AsyncPlansAPI(AsyncAPIBase):
         options = PlanOptions(edits, 0 if window_s is None else max(1, math.ceil(window_s * 1000)))
         plans = self._open_plans()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
-        return AsyncPlan(self._client, plans, await concurrency.result_of(opening))
+        return AsyncPlan(self._client, plans, await result_of(opening))
 
     async def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""
@@ -98,4 +98,4 @@ class AsyncPlansAPI(AsyncAPIBase):
 
     async def close(self) -> None:
         """Closes all open plans; edits that cannot be sent are logged. The client calls it."""
-        await concurrency.run_in_thread(self._open_plans().close)
+        await run_in_thread(self._open_plans().close)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordq.coordination.memory.model import MemoryEntry, new_entry
-from coordq.coordination.memory.work_history.plan_snapshots import NAMESPACE, tag_of
+from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
@@ -39,8 +39,8 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
         return new_entry(
             storable(f"Plan {name}: {summary or 'no items'}"),
             importance=0.3,
-            tags=[tag_of(name)],
-            namespace=NAMESPACE,
+            tags=[snapshot_tag(name)],
+            namespace=SNAPSHOT_NAMESPACE,
             data={
                 "plan": name,
                 "position": f"{at.id} {at.generation} {at.position}",

@@ -14,11 +14,11 @@ from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
+from coordq.coordination.plans.replication.stored_plan import read_conflict
 from coordq.coordination.plans.runs.api import AsyncPlanTasks
-from coordq.coordination.plans.stored_conflicts import read_conflict
-from coordq.engine import async_concurrency as concurrency
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_concurrency import result_of
 from coordq.errors import ClientClosed
 from coordq.work.tasks import arguments
 
@@ -106,7 +106,7 @@ class AsyncPlan(AsyncPlanTasks):
         """
         one, plans = self._replicator, self._plans
         if not (one.is_closed or one.is_inherited):
-            await concurrency.result_of(plans.thread.submit(lambda: plans.close_plan(one)))
+            await result_of(plans.thread.submit(lambda: plans.close_plan(one)))
 
     async def __aenter__(self) -> Self:
         return self

@@ -34,7 +34,7 @@ class PlanView:
         """Adds an item; `PlanItem.update` describes the values and their errors.
 
         Concurrent adds of one id give one item, with the fields of all. Raises InvalidInput
-        (invalid-name), or InvalidInput (invalid-plan-edit) if the plan has the item already.
+        for a bad id (invalid-name), or if the plan has the item already (invalid-plan-edit).
         """
         with self._replica.lock:
             generation = self._replica.generation

@@ -22,8 +22,14 @@ from coordq.coordination.verdicts.protocol.judge_list import JudgeList
 from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choose_judges
 from coordq.coordination.verdicts.protocol.messages import decision_id_of
 from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
-from coordq.coordination.verdicts.stream_loops import BatchSender, read_or_pause
-from coordq.coordination.verdicts.streams import CLOSE, OPEN, WORKERS, JudgeStreams
+from coordq.coordination.verdicts.streams import (
+    CLOSE,
+    OPEN,
+    WORKERS,
+    BatchSender,
+    JudgeStreams,
+    read_or_pause,
+)
 from coordq.engine import keys
 from coordq.errors import CoordqError, NoAgreement, UnrecognizedData
 from coordq.work.handlers.context import Context

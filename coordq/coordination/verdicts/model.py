@@ -27,6 +27,12 @@ HEADER: Final = "coordq-quorum"
 """The header of a `coordq.verdict` task that names the judges' task and the quorum."""
 TIMEOUT_MAX_S: Final = 86400
 _SHORTEST_S: Final = {"timeout": 0.01, "view_timeout": 0.01, "grace": 0}
+JSON_BYTES_MAX: Final = 200 * 1024
+"""The limit of arguments and of an answer: the result holds both, and the answer twice."""
+DISSENT_BYTES_MAX: Final = 64 * 1024
+DISSENTS_MAX: Final = 256
+_LEVELS_AROUND: Final = 20
+"""The nesting that is left for the verdict around an answer, and for flows that pass it on."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,14 +139,6 @@ def read_header(headers: Mapping[str, str]) -> tuple[str, Quorum]:
             option="quorum",
         )
     return check_name("task", values.pop("task")), Quorum.from_json(values)
-
-
-JSON_BYTES_MAX: Final = 200 * 1024
-"""The limit of arguments and of an answer: the result holds both, and the answer twice."""
-DISSENT_BYTES_MAX: Final = 64 * 1024
-DISSENTS_MAX: Final = 256
-_LEVELS_AROUND: Final = 20
-"""The nesting that is left for the verdict around an answer, and for flows that pass it on."""
 
 
 @dataclass(frozen=True, slots=True)

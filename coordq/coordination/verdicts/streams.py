@@ -1,14 +1,16 @@
 """The streams over which judges talk: one for each judge, and one for the workers' requests.
 
-They are a network that may lose, repeat and delay: senders repeat what matters. An entry is a batch
-of (kind, message) pairs. A judge controls its stream completely, so a reader gives each an
-allowance, and stops reading one that has used it up. Only `trim` needs more than a judge's rights.
+They are a network that may lose, repeat and delay: senders repeat what matters, so an outage of
+Redis only costs time. An entry is a batch of (kind, message) pairs. A judge controls its stream
+completely, so a reader gives each an allowance, and stops reading one that has used it up. Only
+`trim` needs more than a judge's rights.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -17,7 +19,7 @@ from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.schema import read_time
-from coordq.errors import RedisAccessDenied, UnrecognizedData
+from coordq.errors import CoordqError, RedisAccessDenied, UnrecognizedData
 
 WORKERS: Final = ""
 """The sender of requests; no judge has this name."""
@@ -46,6 +48,7 @@ ALLOWANCE_PER_REQUEST: Final = 16
 BYTES_PER_MESSAGE: Final = 32 * 1024
 
 _log: Final = logging.getLogger("coordq.verdicts")
+RETRY_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -220,3 +223,43 @@ def _entries(messages: Sequence[tuple[bytes, bytes]]) -> Iterator[list[bytes]]:
             fields, size = [], 0
     if fields:
         yield fields
+
+
+class BatchSender:
+    """Appends messages to one stream in batches. It drops a batch that fails: senders repeat."""
+
+    def __init__(self, streams: JudgeStreams, sender: str) -> None:
+        self._streams = streams
+        self._sender = sender
+        self._waiting: dict[tuple[bytes, bytes], None] = {}
+        self._has_messages = asyncio.Event()
+
+    def send(self, kind: bytes, message: bytes) -> None:
+        """Adds a message to the end of the next batch, which holds it once."""
+        self._waiting.pop((kind, message), None)
+        self._waiting[kind, message] = None
+        self._has_messages.set()
+
+    async def run(self, before_sending: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Sends for ever. `before_sending` runs after a batch is closed, and before it leaves."""
+        while True:
+            await self._has_messages.wait()
+            self._has_messages.clear()
+            batch, self._waiting = list(self._waiting), {}
+            if before_sending is not None:
+                await before_sending()
+            try:
+                await self._streams.append(self._sender, batch)
+            except CoordqError as error:
+                _log.warning("messages for verdicts were not sent; trying again: %s", error)
+                await asyncio.sleep(RETRY_S)
+
+
+async def read_or_pause(streams: JudgeStreams) -> list[tuple[str, bytes, bytes]]:
+    """Returns new messages; after an error of Redis it logs that, pauses, and returns none."""
+    try:
+        return await streams.read()
+    except CoordqError as error:
+        _log.warning("the messages of judges cannot be read: %s", error)
+        await asyncio.sleep(RETRY_S)
+        return []

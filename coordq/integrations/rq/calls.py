@@ -1,9 +1,7 @@
-"""The tasks that stand for RQ's jobs, and the calls that claim and end them. It needs no rq.
+"""The calls of the scripts in lua/rq, which claim, end and move RQ's jobs. They need no rq.
 
 Each time that a job leaves its queue in RQ it gets a task, which holds its lease and its fence.
-All of these tasks are on shard 0.
-
-The call that replaces one of RQ's jobs by an ordinary task. It needs no rq.
+All of these tasks are on shard 0. A job that is moved becomes an ordinary task instead.
 """
 
 from __future__ import annotations
@@ -29,6 +27,13 @@ SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
 """An outcome is one of these, followed by JSON: a result, or an error."""
 RETRIED, RETURNED, SKIPPED = "rq-retried", "rq-returned", "rq-skipped"
 """The reasons of a cancelled task whose job RQ goes on with."""
+SEARCH_MAX: Final = 10_000
+"""rq/move looks for a job among so many ids at the front of its queue."""
+DUE_MARGIN_S: Final = 60
+"""rq/move leaves a job to a running scheduler if it is due within this time."""
+CHANGED: Final = "was taken or changed meanwhile"
+DUE: Final = "is due within a minute, and a scheduler runs"
+"""CHANGED and DUE are the reasons why rq/move leaves a job in RQ, as the report words them."""
 
 
 class RQJobArgs(NamedTuple):
@@ -145,15 +150,6 @@ def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
 def renew_started(job_prefix: str, started_key: str) -> Call[int]:
     """Keep RQ from failing jobs that wait to run again. The reply is how many were renewed."""
     return Call("rq/renew_started", 0, (job_prefix, started_key), int)
-
-
-SEARCH_MAX: Final = 10_000
-"""rq/move looks for a job among so many ids at the front of its queue."""
-DUE_MARGIN_S: Final = 60
-"""rq/move leaves a job to a running scheduler if it is due within this time."""
-CHANGED: Final = "was taken or changed meanwhile"
-DUE: Final = "is due within a minute, and a scheduler runs"
-"""CHANGED and DUE are the reasons why rq/move leaves a job in RQ, as the report words them."""
 
 
 class StoredRQJob(NamedTuple):

@@ -17,10 +17,11 @@ import pytest
 import coordq
 from coordq import ConsensusGroup
 from coordq.base import clock
-from coordq.coordination.consensus.election.campaign import Election, LeaderLease
-from coordq.coordination.consensus.election.model import (
+from coordq.coordination.consensus.election import (
     DRIFT_MARGIN,
+    Election,
     LeaderInfo,
+    LeaderLease,
     LeaderObservation,
     next_epoch,
     valid_until,

@@ -8,21 +8,19 @@ from contextlib import contextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus import arguments
-from coordq.coordination.consensus._sync.leader_term import LeaderTerm
 from coordq.coordination.consensus._sync.runner import ConsensusRunner
-from coordq.coordination.consensus.election.campaign import Election, LeaderLease
-from coordq.coordination.consensus.election.model import LeaderInfo
+from coordq.coordination.consensus.arguments import deadline_after
+from coordq.coordination.consensus.election import Election, LeaderInfo, LeaderLease
 from coordq.coordination.consensus.log._sync.api import ConsensusLog
 from coordq.coordination.consensus.model import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
 from coordq.coordination.consensus.prefixed_store import ConflictRetries, internal_prefix
-from coordq.coordination.consensus.registry.model import RegistryEntry
-from coordq.coordination.consensus.registry.operations import ReplicatedRegistry
+from coordq.coordination.consensus.registry import RegistryEntry, ReplicatedRegistry
 from coordq.coordination.consensus.store_connections import (
     OWN_REDIS,
     ScopeAddress,
@@ -37,6 +35,8 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
 
 R = TypeVar("R")
+CHECK_EVERY_S: Final = 0.05
+"""How soon a waiter notices a resignation or a suspend. It notices an expiry at once."""
 
 
 class ConsensusGroup:
@@ -299,3 +299,48 @@ def connect_consensus(
     """
     redis = parse(namespace=namespace)
     return ConsensusAPI(configured_url(url), redis, arguments.request_seconds(timeout))
+
+
+class LeaderTerm:
+    """The time in which one candidate leads. Made by `client.consensus.lead`."""
+
+    def __init__(self, runner: ConsensusRunner, token: object, lease: LeaderLease) -> None:
+        self._runner, self._token, self._lease = runner, token, lease
+
+    @property
+    def epoch(self) -> int:
+        """The fencing token: greater than that of each earlier term of this election."""
+        return self._lease.epoch
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether this process leads now, by its own clock, without a request. False is final.
+
+        A process can be paused right after it has asked. So send `epoch` with each write, and let
+        the receiver refuse an epoch below the highest that it has seen.
+        """
+        return self._lease.is_valid
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the term stays valid if no more renewals get through."""
+        return self._lease.remaining_s
+
+    def __bool__(self) -> bool:
+        return self.is_valid
+
+    def __repr__(self) -> str:
+        return f"<term with epoch {self.epoch}, valid for {self.remaining:.3f} s>"
+
+    def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
+        """Waits for the end of the term; returns False if it is valid after `timeout` seconds."""
+        deadline = deadline_after(timeout)
+        while (left_s := min(self.remaining, deadline - clock.monotonic())) > 0:
+            sleep(min(left_s, CHECK_EVERY_S))
+        return not self.is_valid
+
+    def resign(self) -> None:
+        """Ends the term. The next candidate leads at once, or after a lease if no store answers."""
+        self._lease.end()
+        with suppress(ClientClosed):
+            self._runner.run(lambda stores: stores.resign(self._token))

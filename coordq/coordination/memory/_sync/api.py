@@ -23,8 +23,8 @@ from coordq.coordination.memory import calls, records, validation
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry, MemoryStats, new_entry
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
-from coordq.coordination.memory.search._sync.index_api import MemoryIndex
 from coordq.coordination.memory.search._sync.steps import LIMIT_MAX, MemorySearch
+from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
@@ -33,7 +33,7 @@ from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history._sync.api import MemoryAtWork
-from coordq.coordination.memory.work_history.event_rules import TASK_EVENT_TAG
+from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.engine import keys
 from coordq.engine.call import PAGE, Call
@@ -423,10 +423,7 @@ class MemoryAPI(MemoryAtWork):
         return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking, store)
 
     def _count_by(self, wanted: str | None) -> dict[str, dict[str, int]]:
-        """Counts the entries of one or all namespaces by `namespace`, `scope`, `type` and `tier`.
-
-        fleet: the namespace of the client.
-        """
+        """Counts the entries of one or all namespaces by namespace, scope, type and tier."""
         with suppress(ReadOnly):
             while self._engine.run(calls.expire()):
                 pass

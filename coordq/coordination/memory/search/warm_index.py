@@ -1,11 +1,12 @@
-"""A client's own search index of the entries whose text is in Redis."""
+"""A client's own search index of the entries whose text is in Redis, and the lock around it."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 from coordq.base.clock import redis_now_ms
 from coordq.coordination.memory import calls
@@ -14,6 +15,8 @@ from coordq.coordination.memory.search.rows import to_row
 from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.coordination.memory.validation import TIERS
+from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_concurrency import Lock, lock_scope
 from coordq.engine.async_engine import AsyncEngine
 
 
@@ -92,3 +95,27 @@ class WarmIndex:
         """Frees the stores."""
         for store in self.stores.values():
             store.close()
+
+
+class AsyncMemoryIndex(AsyncAPIBase):
+    """A WarmIndex with its lock."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        super().__init__(engine)
+        self._held: dict[object, tuple[Lock, WarmIndex]] = {}
+
+    @asynccontextmanager
+    async def current(self) -> AsyncIterator[WarmIndex]:
+        """Holds the index, which has all changes that were made before this call."""
+        scope = lock_scope()  # a forked process starts anew: a thread may have been changing it
+        lock, index = self._held.get(scope) or self._held.setdefault(
+            scope, (Lock(), WarmIndex(self._engine))
+        )
+        async with lock:
+            await index.catch_up()
+            yield index
+
+    async def close(self) -> None:
+        """Frees the index."""
+        if held := self._held.pop(lock_scope(), None):
+            held[1].close()

@@ -20,7 +20,7 @@ from coordq.errors import InvalidOption, Refused
 from coordq.fleet.agents.track_record import TrackRecord
 
 if TYPE_CHECKING:
-    from coordq.coordination.memory.work_history.event_rules import MemoryRule
+    from coordq.coordination.memory.work_history.model import MemoryRule
 
 HEAD_START_MAX_S: Final = 10
 
@@ -53,7 +53,7 @@ def get_settings() -> Call[RecorderSettings]:
 
 
 def _read_rule(_: bytes, value: bytes) -> tuple[int, MemoryRule]:
-    from coordq.coordination.memory.work_history.event_rules import make_rule
+    from coordq.coordination.memory.work_history.model import make_rule
 
     since, _, text = value.partition(b" ")
     return read_ms(since), make_rule(**read_json(text))

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.base.tokenizer import STOP_WORDS, words
 from coordq.coordination.memory.model import MemoryEntry, new_entry
-from coordq.coordination.memory.work_history.event_rules import (
+from coordq.coordination.memory.work_history.model import (
     EVENT_WORDING,
     OWN_SCOPE,
     TASK_EVENT_TAG,

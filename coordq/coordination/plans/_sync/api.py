@@ -18,8 +18,8 @@ from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.engine import keys
-from coordq.engine import sync_concurrency as concurrency
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import result_of, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption
 from coordq.work.tasks import arguments
@@ -75,7 +75,7 @@ class PlansAPI(APIBase):
         options = PlanOptions(edits, 0 if window_s is None else max(1, math.ceil(window_s * 1000)))
         plans = self._open_plans()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
-        return Plan(self._client, plans, concurrency.result_of(opening))
+        return Plan(self._client, plans, result_of(opening))
 
     def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""
@@ -95,4 +95,4 @@ class PlansAPI(APIBase):
 
     def close(self) -> None:
         """Closes all open plans; edits that cannot be sent are logged. The client calls it."""
-        concurrency.run_in_thread(self._open_plans().close)
+        run_in_thread(self._open_plans().close)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordq.coordination.memory.model import MemoryEntry, new_entry
-from coordq.coordination.memory.work_history.plan_snapshots import NAMESPACE, tag_of
+from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
@@ -38,8 +38,8 @@ def read_plan_entry(engine: Engine, name: str) -> Callable[[], MemoryEntry]:
         return new_entry(
             storable(f"Plan {name}: {summary or 'no items'}"),
             importance=0.3,
-            tags=[tag_of(name)],
-            namespace=NAMESPACE,
+            tags=[snapshot_tag(name)],
+            namespace=SNAPSHOT_NAMESPACE,
             data={
                 "plan": name,
                 "position": f"{at.id} {at.generation} {at.position}",

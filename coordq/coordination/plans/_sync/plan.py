@@ -13,11 +13,11 @@ from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
+from coordq.coordination.plans.replication.stored_plan import read_conflict
 from coordq.coordination.plans.runs._sync.api import PlanTasks
-from coordq.coordination.plans.stored_conflicts import read_conflict
 from coordq.engine import keys
-from coordq.engine import sync_concurrency as concurrency
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import result_of
 from coordq.errors import ClientClosed
 from coordq.work.tasks import arguments
 
@@ -103,7 +103,7 @@ class Plan(PlanTasks):
         """
         one, plans = self._replicator, self._plans
         if not (one.is_closed or one.is_inherited):
-            concurrency.result_of(plans.thread.submit(lambda: plans.close_plan(one)))
+            result_of(plans.thread.submit(lambda: plans.close_plan(one)))
 
     def __enter__(self) -> Self:
         return self

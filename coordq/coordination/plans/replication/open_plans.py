@@ -1,7 +1,6 @@
 """The plans that a client has open in one process, and the thread on which they sync.
 
-Both clients use a thread: so edits travel while the caller computes, and a plan belongs to no event
-loop.
+With a thread, edits travel while the caller computes, and a plan belongs to no event loop.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A stream that has reached its limit is sealed: it takes no delta until a writer has replaced it by a
 snapshot. So it is bounded without a supervisor, and no trim has to race against writers.
 
-Each step may be cancelled at any `yield`: the cursor moves only together with the replica.
+Each step may be cancelled at any `await`: the cursor moves only together with the replica.
 """
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
@@ -20,8 +20,11 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.replication import storage
-from coordq.coordination.plans.replication.stored_plan import StoredPlan, new_replica
-from coordq.coordination.plans.stored_conflicts import write_conflict
+from coordq.coordination.plans.replication.stored_plan import (
+    StoredPlan,
+    new_replica,
+    write_conflict,
+)
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound
 

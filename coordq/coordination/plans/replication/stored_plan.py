@@ -1,18 +1,27 @@
-"""A plan as Redis stores it, and the replica that is made from it."""
+"""A plan and its conflicts as Redis stores them, and the replica that is made from a plan."""
 
 from __future__ import annotations
 
+import json
 import secrets
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
+from coordq.base.untrusted_data import check_shape
 from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import PlanCursor
+from coordq.coordination.plans.model import PlanConflict
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.crdt.replica import Replica
+
+VALUE_MAX: Final = 1000
+"""A value whose JSON has more characters is stored as text, cut to so many."""
+_SHAPE: Final = dict.fromkeys(("id", "kind", "item", "field", "kept_by", "lost_by"), str)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +49,21 @@ def new_replica(me: str, snapshot: bytes | None = None, window_ms: int = 0) -> R
         snapshot=snapshot,
         window_ms=window_ms or None,
     )
+
+
+def write_conflict(conflict: PlanConflict) -> tuple[str, str]:
+    """Returns a short hash of its id, and its JSON."""
+    fields = conflict.to_json()
+    fields |= {name: _cut(fields[name]) for name in ("kept", "lost")}
+    short_id = blake2b(conflict.id.encode(), digest_size=7).hexdigest()
+    return short_id, json.dumps(fields, separators=(",", ":"))
+
+
+def _cut(value: Any) -> Any:
+    text = value if isinstance(value, str) else json.dumps(value)
+    return value if len(text) <= VALUE_MAX else text[:VALUE_MAX] + "..."
+
+
+def read_conflict(text: bytes) -> PlanConflict:
+    """Reads what `write_conflict` wrote. Raises one of READ_ERRORS."""
+    return PlanConflict(**check_shape(read_json(text), {**_SHAPE, "at_ms": int}))

@@ -26,9 +26,9 @@ from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, wi
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.coordination.plans.runs.runner import ItemRuns
-from coordq.engine import async_concurrency as concurrency
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_concurrency import result_of
 from coordq.errors import (
     Conflict,
     FlowNotFound,
@@ -68,7 +68,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
 
     async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._replicator.check_open()
-        return await concurrency.result_of(self._plans.thread.submit(work))
+        return await result_of(self._plans.thread.submit(work))
 
     async def start(
         self,
@@ -228,8 +228,6 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         estimate says. Items run in parallel, except along `after`. Raises RedisUnreachable; after
         `go_offline` it answers from the items alone.
         """
-        from coordq.coordination.plans.runs.forecast import forecast_item
-
         if self._replicator.is_online:
             runs, shard = await self._follow(), self._replicator.steps.cursor.shard
             items = await self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())

@@ -26,8 +26,15 @@ from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeLis
 from coordq.coordination.verdicts.protocol.judge_machine import JudgeActions, JudgeMachine
 from coordq.coordination.verdicts.protocol.messages import decision_id_of, digest_of
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey
-from coordq.coordination.verdicts.stream_loops import BatchSender, read_or_pause
-from coordq.coordination.verdicts.streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
+from coordq.coordination.verdicts.streams import (
+    CLOSE,
+    OPEN,
+    SIGNED,
+    WORKERS,
+    BatchSender,
+    JudgeStreams,
+    read_or_pause,
+)
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import Conflict, CoordqError, InvalidInput, InvalidSetting, NotFound
@@ -44,6 +51,9 @@ EXPIRY_MAX_MS: Final = (TIMEOUT_MAX_S + 3600) * 1000
 UNWANTED_AFTER_S: Final = 120.0
 """A decision that no worker has asked for in this time is closed; the journal can restore it."""
 _log: Final = logging.getLogger("coordq.verdicts")
+REDIS_TIMEOUT_S: Final = 5.0
+"""After so long without Redis a judge logs that, and tries again."""
+DEV_JUDGES: Final = ("ann", "bob", "cy", "dee")
 
 
 class _OpenDecision:
@@ -240,11 +250,6 @@ class Judge:
             for name, evidence in one.machine.tally.evidence.items():
                 # Workers store evidence too, but they could hide it.
                 _log.warning("judge %s equivocated; evidence: %s", name, evidence.encode().decode())
-
-
-REDIS_TIMEOUT_S: Final = 5.0
-"""After so long without Redis a judge logs that, and tries again."""
-DEV_JUDGES: Final = ("ann", "bob", "cy", "dee")
 
 
 @dataclass(frozen=True, slots=True)

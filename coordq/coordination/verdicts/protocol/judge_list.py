@@ -1,9 +1,8 @@
 """The judges that an operator admitted. Each change makes a new version with a new signature.
 
-Hashcash (Back, 2002) as an optional price of admission to a list of judges.
-
-A proof costs 2**bits SHA-256 hashes on average, and one to check. It is valid for one key in one
-group of one operator.
+A list may ask for a proof of work as the price of admission (Hashcash; Back, 2002). A proof costs
+2**bits SHA-256 hashes on average, and one to check. It is valid for one key in one group of one
+operator.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, NotFound,
 FAULTS_MAX: Final = (JUDGES_MAX - 1) // 3
 LISTED_MAX: Final = 256
 _TEXT_MAX: Final = 100
+WORK_BITS_MAX: Final = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,9 +326,6 @@ def _list_fields(document: Any) -> dict[str, Any]:
         for judge in fields["judges"][: LISTED_MAX + 1]  # one too many is enough to refuse it
     )
     return fields | {"judges": tuple(judges)}
-
-
-WORK_BITS_MAX: Final = 40
 
 
 def is_proof(challenge: bytes, bits: int, proof: object) -> bool:

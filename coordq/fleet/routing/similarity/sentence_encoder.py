@@ -1,8 +1,7 @@
 """The embedder of the extra `[semantic]`: a model from the Hugging Face hub or from a folder.
 
-Runs a BERT or MPNet encoder on ONNX Runtime, from the weights that its makers publish.
-
-The layers are written in the text syntax of ONNX. `[name]` stands for a tensor of the weights.
+It runs a BERT or MPNet encoder on ONNX Runtime, from the weights that its makers publish. The
+layers are written in the text syntax of ONNX, where `[name]` stands for a tensor of the weights.
 """
 
 from __future__ import annotations

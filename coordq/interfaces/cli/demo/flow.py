@@ -1,18 +1,24 @@
-"""The flow of the audit demo: measure all files, analyze the complex ones, and make a report."""
+"""The flow of the audit demo: find Python files, measure them, and analyze the complex ones."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+import sysconfig
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from coordq.engine.call import chunks
+from coordq.errors import InvalidOption
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.step import Step
 
 FILES_PER_SUMMARY: Final = 100
 COMPLEX: Final = 25
 """Files with a function of at least this complexity are analyzed in detail."""
+SKIPPED_FOLDERS: Final = frozenset(
+    {"site-packages", "dist-packages", "node_modules", "__pycache__"}
+)
 
 
 def audit_flow(files: Sequence[Path]) -> Flow:
@@ -40,3 +46,25 @@ def _analyze(flow: Flow, audit: Step, file: Path) -> Step:
     condition = f"most_complex.complexity >= {COMPLEX}"
     arguments = {"path": str(file)}
     return flow.task("audit_functions", arguments, after=audit, when=condition, if_failed="skip")
+
+
+def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
+    """The Python files in `path`, by default those of Python's standard library.
+
+    Skips installed packages, caches and hidden folders. Raises InvalidOption if there are no files.
+    """
+    root = path if path is not None else Path(sysconfig.get_path("stdlib"))
+    if not root.exists():
+        raise InvalidOption(f"There is no folder {str(root)!r} to audit.", option="path")
+    found = [root.resolve()] if root.is_file() else sorted(_walk(root.resolve()))
+    if not found:
+        raise InvalidOption(f"There is no Python file in {str(root)!r}.", option="path")
+    return found[: limit or None]
+
+
+def _walk(root: Path) -> Iterator[Path]:
+    for folder, subfolders, names in os.walk(root):
+        subfolders[:] = [
+            name for name in subfolders if name not in SKIPPED_FOLDERS and not name.startswith(".")
+        ]
+        yield from (Path(folder, name) for name in names if name.endswith(".py"))

@@ -15,9 +15,8 @@ import coordq
 from coordq.base import clock
 from coordq.errors import FlowFailed
 from coordq.interfaces.cli.demo.fleet import CONCURRENCY, POLL_S, START_S, DemoWorker
-from coordq.interfaces.cli.demo.flow import audit_flow
+from coordq.interfaces.cli.demo.flow import audit_flow, find_sources
 from coordq.interfaces.cli.demo.screen import Screen, show_report
-from coordq.interfaces.cli.demo.sources import find_sources
 from coordq.interfaces.cli.demo.task_history import TaskHistory
 from coordq.interfaces.cli.views.table import print_json
 from coordq.work.flows._sync.api import FlowHandle

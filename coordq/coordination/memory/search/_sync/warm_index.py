@@ -1,10 +1,11 @@
 # Generated from ../warm_index.py by scripts/generate_sync_client.py: do not edit.
-"""A client's own search index of the entries whose text is in Redis."""
+"""A client's own search index of the entries whose text is in Redis, and the lock around it."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from coordq.base.clock import redis_now_ms
 from coordq.coordination.memory import calls
@@ -13,6 +14,8 @@ from coordq.coordination.memory.search.rows import to_row
 from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.coordination.memory.validation import TIERS
+from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import Lock, lock_scope
 from coordq.engine.sync_engine import Engine
 
 
@@ -91,3 +94,27 @@ class WarmIndex:
         """Frees the stores."""
         for store in self.stores.values():
             store.close()
+
+
+class MemoryIndex(APIBase):
+    """A WarmIndex with its lock."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self._held: dict[object, tuple[Lock, WarmIndex]] = {}
+
+    @contextmanager
+    def current(self) -> Iterator[WarmIndex]:
+        """Holds the index, which has all changes that were made before this call."""
+        scope = lock_scope()  # a forked process starts anew: a thread may have been changing it
+        lock, index = self._held.get(scope) or self._held.setdefault(
+            scope, (Lock(), WarmIndex(self._engine))
+        )
+        with lock:
+            index.catch_up()
+            yield index
+
+    def close(self) -> None:
+        """Frees the index."""
+        if held := self._held.pop(lock_scope(), None):
+            held[1].close()

@@ -16,13 +16,15 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry
-from coordq.coordination.memory.work_history import plan_snapshots, recorder_settings
+from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
-from coordq.coordination.memory.work_history.assignment import Assignment
-from coordq.coordination.memory.work_history.event_rules import (
+from coordq.coordination.memory.work_history.model import (
+    SNAPSHOT_NAMESPACE,
     TASK_EVENT_TAG,
+    Assignment,
     MemoryRule,
     make_rule,
+    snapshot_tag,
 )
 from coordq.coordination.memory.work_history.task_entries import (
     describe,
@@ -36,7 +38,7 @@ from coordq.engine.call import chunks
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, ReadOnly, RedisFull
-from coordq.fleet.agents import arguments as agents
+from coordq.fleet.agents import arguments
 from coordq.fleet.agents._sync import track_record_cache
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory
@@ -114,7 +116,7 @@ class MemoryAtWork(APIBase):
         The conditions are those of `client.agents.find`; loads are a few seconds old. An agent
         outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
         """
-        query = agents.make_query(task=task, role=role, capabilities=capabilities)
+        query = arguments.make_query(task=task, role=role, capabilities=capabilities)
         update_directory(self._engine, self._directory)
         views = [view for view in self._directory.find(query) if view.load < 1]
         if all(view.state != OUTSIDE for view in views):
@@ -166,8 +168,8 @@ class MemoryAtWork(APIBase):
         The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
         status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
         """
-        view = self._memory.using(plan_snapshots.NAMESPACE)
-        found = view.search(tags=[plan_snapshots.tag_of(plan)], limit=1000, count_use=False)
+        view = self._memory.using(SNAPSHOT_NAMESPACE)
+        found = view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)
         return sorted(found, key=lambda entry: -entry.created_us)[: whole("limit", limit, 1, 1000)]
 
     def snapshot_plan(self, plan: str) -> AddedEntry:

@@ -4,7 +4,7 @@
 A stream that has reached its limit is sealed: it takes no delta until a writer has replaced it by a
 snapshot. So it is bounded without a supervisor, and no trim has to race against writers.
 
-Each step may be cancelled at any `yield`: the cursor moves only together with the replica.
+Each step may be cancelled at any `await`: the cursor moves only together with the replica.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.replication._sync import storage
-from coordq.coordination.plans.replication.stored_plan import StoredPlan, new_replica
-from coordq.coordination.plans.stored_conflicts import write_conflict
+from coordq.coordination.plans.replication.stored_plan import (
+    StoredPlan,
+    new_replica,
+    write_conflict,
+)
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound
 

@@ -3,18 +3,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanCursor, PlanInfo
-from coordq.coordination.plans.replication.stored_plan import StoredPlan, first_cursor, new_replica
+from coordq.coordination.plans.replication.stored_plan import StoredPlan
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, UnrecognizedData
-
-if TYPE_CHECKING:
-    from coordq.coordination.plans.crdt.replica import Replica
 
 CHUNK_BYTES: Final = 256 * 1024
 
@@ -64,14 +61,6 @@ def store_snapshot(engine: Engine, at: PlanCursor, snapshot_id: str, snapshot: b
         if not engine.run(calls.stage_chunk(at, snapshot_id, number, chunk)):
             break
     return bool(engine.run(calls.finish_trim(at, snapshot_id, len(starts), len(snapshot))))
-
-
-def read_plan(engine: Engine, name: str) -> Replica:
-    """Returns a copy of a plan that neither sends nor receives. Raises like `load`."""
-    stored = load(engine, first_cursor(name, engine.shards))
-    replica = new_replica("reader", stored.snapshot)
-    replica.merge(stored.deltas)
-    return replica
 
 
 def list_plans(engine: Engine) -> list[PlanInfo]:

@@ -26,8 +26,8 @@ from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, wi
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.engine import keys
-from coordq.engine import sync_concurrency as concurrency
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.sync_concurrency import result_of
 from coordq.errors import (
     Conflict,
     FlowNotFound,
@@ -67,7 +67,7 @@ class PlanTasks(PlanView, APIBase):
 
     def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._replicator.check_open()
-        return concurrency.result_of(self._plans.thread.submit(work))
+        return result_of(self._plans.thread.submit(work))
 
     def start(
         self,
@@ -225,8 +225,6 @@ class PlanTasks(PlanView, APIBase):
         estimate says. Items run in parallel, except along `after`. Raises RedisUnreachable; after
         `go_offline` it answers from the items alone.
         """
-        from coordq.coordination.plans.runs.forecast import forecast_item
-
         if self._replicator.is_online:
             runs, shard = self._follow(), self._replicator.steps.cursor.shard
             items = self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())

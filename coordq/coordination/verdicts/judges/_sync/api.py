@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -76,12 +77,8 @@ class JudgesAPI:
         if path:
             found: JudgeList | None = run_in_thread(lambda: read_judge_list(path))
         else:
-            try:
+            with _needing_etcd():
                 found = _decode((self._registry.get(register, stale=stale)).value)
-            except InvalidSetting as error:
-                if not is_error(error, "no-consensus-store"):
-                    raise
-                raise _no_file_or_store_error() from None
             if stale and known and (found is None or found.version < known.version):
                 found = known
             if found and not (known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")):
@@ -223,14 +220,10 @@ class JudgesAPI:
         if path:
             changed = run_in_thread(lambda: change_judge_list(path, change))
             return self._remember(path, changed)
-        try:
+        with _needing_etcd():
             entry = self._registry.update(
                 _register(group), lambda stored: change(_decode(stored)).to_json()
             )
-        except InvalidSetting as error:
-            if not is_error(error, "no-consensus-store"):
-                raise
-            raise _no_file_or_store_error() from None
         return self._remember(path, JudgeList.decode(canonical_json(entry.value)))
 
     def _check(
@@ -281,9 +274,16 @@ def _decode(stored: Any) -> JudgeList | None:
     return None if stored is None else JudgeList.decode(canonical_json(stored))
 
 
-def _no_file_or_store_error() -> InvalidSetting:
-    return InvalidSetting(
-        "The list of judges needs a file or etcd. "
-        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker.",
-        code="no-consensus-store",
-    )
+@contextmanager
+def _needing_etcd() -> Iterator[None]:
+    """Replaces the error for a missing etcd by one that also names the file."""
+    try:
+        yield
+    except InvalidSetting as error:
+        if not is_error(error, "no-consensus-store"):
+            raise
+        raise InvalidSetting(
+            "The list of judges needs a file or etcd. "
+            "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker.",
+            code="no-consensus-store",
+        ) from None

@@ -1,4 +1,9 @@
-"""Campaigns, renews and resigns through a store, by the rules of `model.py`."""
+"""Leader election on one register, after the leases of Kubernetes' client-go.
+
+The leader rewrites the register to renew its lease, and counts the lease from before its request.
+A candidate takes over, by compare-and-set, a version that it has known for a whole lease. It saw
+that version after the leader sent it, so the leader's count ends first. Clocks are never compared.
+"""
 
 from __future__ import annotations
 
@@ -6,22 +11,27 @@ import asyncio
 import logging
 import os
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from math import inf
 from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.coordination.consensus.election.model import (
-    RENEWALS_PER_LEASE,
-    LeaderInfo,
-    LeaderObservation,
-    next_epoch,
-    valid_until,
-)
-from coordq.coordination.consensus.model import Register
+from coordq.base.json_fields import JSONFields
+from coordq.coordination.consensus.model import Register, decode_value, encode_value
 from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.errors import CoordqError, NoMajority, OutcomeUnknown, WaitTimeout
 
+DRIFT_MARGIN: Final = 0.01
+"""The share of its lease that a leader leaves unused, because its clock may be that much slower."""
+RENEWALS_PER_LEASE: Final = 3
+_SHAPE: Final = {
+    "holder": str,
+    "epoch": int,
+    "lease": float,
+    "renewed_at_ms": int,
+    "candidate_id": str,
+}
 RETRY_S: Final = 0.02
 REQUEST_MIN_S: Final = 2.0
 """A request of a campaign gets this long, even if the campaign's timeout is shorter."""
@@ -30,6 +40,64 @@ LATE_WINS_MAX: Final = 2
 RENEWAL_OVERDUE_S: Final = 0.05
 """A candidate asks again when a renewal is this late: the leader may have died in the middle."""
 _log = logging.getLogger("coordq.consensus")
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderInfo(JSONFields):
+    """The winner of an election, as its register holds it."""
+
+    holder: str = ""
+    """What the leader calls itself. Empty after it has resigned."""
+    epoch: int = 0
+    lease: float = 0.0
+    """In seconds."""
+    renewed_at_ms: int = 0
+    """By the leader's clock, for display only."""
+    candidate_id: str = ""
+    """Random, so that candidates with the same `holder` exclude each other too."""
+
+    def encode(self) -> bytes:
+        """Returns the value of the register."""
+        return encode_value(asdict(self))
+
+    @classmethod
+    def decode(cls, register: Register, *, key: str) -> LeaderInfo:
+        """Reads a register. Raises UnrecognizedData."""
+        if register.value is None:
+            return cls()
+        fields = decode_value(register.value, key=key, shape=_SHAPE)
+        return cls(**{name: fields[name] for name in _SHAPE})
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderObservation:
+    """A version of the register, and when this process first saw it, in seconds of its clock."""
+
+    leader: LeaderInfo
+    version: int
+    seen_at: float
+
+    def after(self, earlier: LeaderObservation | None) -> LeaderObservation:
+        """Returns the observation to keep: seeing the same again does not restart the wait."""
+        if earlier and (earlier.version, earlier.leader) == (self.version, self.leader):
+            return earlier
+        return self
+
+    def wait_s(self, now: float, candidate_id: str | None = None) -> float:
+        """Returns how long a candidate must still wait. The holder's lease counts, not its own."""
+        if not self.leader.holder or self.leader.candidate_id == candidate_id:
+            return 0.0
+        return max(0.0, self.seen_at + self.leader.lease - now)
+
+
+def next_epoch(last: int, *, floor: int, now_us: int) -> int:
+    """Returns the epoch of a new term. The time keeps epochs growing if a store is set up anew."""
+    return max(last + 1, floor + 1, now_us)
+
+
+def valid_until(sent_at: float, lease_s: float) -> float:
+    """Returns until when a leader may act, if a write that it began at `sent_at` was confirmed."""
+    return sent_at + lease_s * (1 - DRIFT_MARGIN)
 
 
 class LeaderLease:

@@ -1,4 +1,4 @@
-"""Rules that say which events of tasks are kept as episodic entries."""
+"""The rules that keep events of tasks, running tasks with their agents, and tags of snapshots."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.coordination.memory.model import new_entry
 from coordq.errors import InvalidOption
+from coordq.work.tasks.progress import Progress
 
 EVENT_WORDING: Final = {
     "running": "was started",
@@ -30,6 +31,8 @@ EVENT_WORDING: Final = {
 TASK_EVENT_TAG: Final = "task-event"
 OWN_SCOPE: Final = "agent"
 _PATTERN: Final = re.compile(r"[^\s\[\]]{1,200}")
+SNAPSHOT_NAMESPACE: Final = "plan-snapshots"
+"""The part of the memory for snapshots of plans, so that they do not crowd other searches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,3 +90,24 @@ def make_rule(name: str, **given: Any) -> MemoryRule:
     for event in events:
         new_entry(name, tags=[*sample.tags, TASK_EVENT_TAG, event])
     return MemoryRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **given)
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment(JSONFields):
+    """A task that an agent runs now."""
+
+    task_id: str
+    task: str
+    queue: str
+    agent: str | None
+    """None if the registry cannot tell, as for a worker that has died."""
+    worker: str
+    since_ms: int
+    """When this run began, in milliseconds since 1970."""
+    progress: Progress | None
+    """The last report, with its blockers."""
+
+
+def snapshot_tag(plan: str) -> str:
+    """Returns the tag of a plan's snapshots. Raises InvalidInput (invalid-name)."""
+    return f"plan:{check_name('plan', plan)}"

@@ -1,1 +1,0 @@
-"""The registry of keys with versioned values."""
