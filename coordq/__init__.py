@@ -43,9 +43,9 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.work_history.model import MemoryRule as MemoryRule
     from coordq.coordination.plans._sync.plan import Plan as Plan
     from coordq.coordination.plans.calls import PlanInfo as PlanInfo
+    from coordq.coordination.plans.items import PlanItem as PlanItem
     from coordq.coordination.plans.model import PlanChange as PlanChange
     from coordq.coordination.plans.model import PlanConflict as PlanConflict
-    from coordq.coordination.plans.model import PlanItem as PlanItem
     from coordq.coordination.plans.plan import AsyncPlan as AsyncPlan
     from coordq.coordination.plans.plan_view import PlanView as PlanView
     from coordq.coordination.plans.progress import PlanMilestone as PlanMilestone
@@ -149,7 +149,7 @@ _MODULE_OF = {
     "PlanChange": "coordq.coordination.plans.model",
     "PlanConflict": "coordq.coordination.plans.model",
     "PlanInfo": "coordq.coordination.plans.calls",
-    "PlanItem": "coordq.coordination.plans.model",
+    "PlanItem": "coordq.coordination.plans.items",
     "PlanMilestone": "coordq.coordination.plans.progress",
     "PlanProgress": "coordq.coordination.plans.progress",
     "PlanView": "coordq.coordination.plans.plan_view",

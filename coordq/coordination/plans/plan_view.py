@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.coordination.plans.crdt.edits import FieldWrite
-from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanItem, item_id, item_writes
+from coordq.coordination.plans.items import PlanItem, item_id, item_writes
+from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.shared_values import (
     SharedCounter,
     SharedMap,

@@ -11,7 +11,8 @@ from coordq.interfaces.cli.views.text_format import format_size, format_time, js
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.calls import PlanInfo
-    from coordq.coordination.plans.model import PlanChange, PlanConflict, PlanItem
+    from coordq.coordination.plans.items import PlanItem
+    from coordq.coordination.plans.model import PlanChange, PlanConflict
     from coordq.coordination.plans.progress import PlanMilestone, PlanProgress
 
 PLAN_COLUMNS: Final = (Column("Plan"), Column("Updated"), Column("Size", right=True))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq.base import clock
 from coordq.base.names import check_name
-from coordq.coordination.plans.model import PlanItem, item_id
+from coordq.coordination.plans.items import PlanItem, item_id
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import (
     MILESTONES_MAP,

@@ -1,0 +1,244 @@
+"""The items of a plan, and the writes that an update of one makes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
+from typing import Any, Final, Generic, Never, TypeVar
+
+from coordq.base.durations import parse_duration
+from coordq.base.names import check_name
+from coordq.base.wording import did_you_mean
+from coordq.coordination.plans.crdt.conflicts import read_hash
+from coordq.coordination.plans.crdt.edits import FIELD_RULES, FieldWrite, invalid
+from coordq.coordination.plans.crdt.generation import PlanGeneration
+from coordq.coordination.plans.crdt.item_state import ItemState
+from coordq.coordination.plans.shared_values import (
+    SharedCounter,
+    SharedMap,
+    SharedSet,
+    SharedText,
+    StateHandle,
+    free_field,
+    item_not_found,
+    label_write,
+    splices,
+)
+from coordq.errors import InvalidInput
+
+T = TypeVar("T")
+_FIELDS: Final = (*FIELD_RULES, "description", "labels")
+_STATUSES: Final = ("todo", "queued", "running", "blocked", "done", "failed", "cancelled")
+"""Statuses with a meaning for progress and `after`; "Done" would silently have none."""
+
+
+class _ItemField(Generic[T]):
+    """An attribute that reads the current value of a field."""
+
+    def __init__(self, default: T) -> None:
+        self._default = default
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, item: PlanItem | None, owner: type) -> T:
+        if item is None:
+            return self._default
+        value: T = item._read(self._name, self._default)  # noqa: SLF001 - it is part of that class
+        return value
+
+    def __set__(self, item: PlanItem, value: Never) -> None:
+        raise AttributeError(f"Use update({self._name}=...) to change an item.")
+
+
+class PlanItem(StateHandle):
+    """Its attributes give the current values. After its removal, edits raise NotFound."""
+
+    title = _ItemField("")
+    description = _ItemField("")
+    status = _ItemField("todo")
+    """Any name, such as todo, running, blocked or done."""
+    assignee = _ItemField[str | None](None)
+    progress = _ItemField[float](0)
+    """From 0 to 100."""
+    priority = _ItemField("normal")
+    """critical, high, normal or low."""
+    estimate = _ItemField[float | None](None)
+    """In seconds; `update` also takes a timedelta, or text such as "90m"."""
+    role = _ItemField[str | None](None)
+    capabilities = _ItemField[list[str]]([])
+    task = _ItemField[Any](None)
+    """The name of the task that `plan.start` enqueues."""
+    flow = _ItemField[Any](None)
+    """The flow that `plan.start` runs: the text of a flow file, or its data as a dict."""
+    args = _ItemField[dict[str, Any]]({})
+    """The arguments of its task."""
+    options = _ItemField[dict[str, Any]]({})
+    """More options of its task, as in a flow file: `{"queue": "ci", "timeout": "5m"}`."""
+    after = _ItemField[list[str]]([])
+    """The items that must be done before it starts."""
+    run = _ItemField[str | None](None)
+    """The id of the task or flow that it follows; `plan.start` sets it."""
+
+    @property
+    def id(self) -> str:
+        """Its name in the plan."""
+        return self._name
+
+    @property
+    def text(self) -> SharedText:
+        """The description, to edit by position."""
+        return SharedText(self._replica, self._name)
+
+    @property
+    def labels(self) -> SharedSet:
+        """Its labels."""
+        return SharedSet(self._replica, self._name)
+
+    @property
+    def fields(self) -> SharedMap:
+        """Free fields with JSON values."""
+        return SharedMap(self._replica, self._name)
+
+    def counter(self, name: str) -> SharedCounter:
+        """A counter of this item. Raises InvalidInput (invalid-name)."""
+        return SharedCounter(self._replica, self._name, f"counters.{check_name('counter', name)}")
+
+    @property
+    def counters(self) -> dict[str, float]:
+        """The values of the counters that are not 0."""
+        with self._state() as state:
+            return {one.partition(".")[2]: state.value(one) for one in sorted(state.counters)}
+
+    @property
+    def reads(self) -> list[str]:
+        """What the item is based on; see `update`."""
+        with self._state() as state:
+            return state.keys("reads.")
+
+    @property
+    def stale(self) -> bool:
+        """Whether something in `reads` has another value now, or is stale itself."""
+        return bool(self.reads) and self._replica.is_stale(self.id)
+
+    def update(self, **values: Any) -> None:
+        """Changes attributes in one edit, which others see whole or not at all.
+
+        None restores the default. description: only the words that differ are edited. labels: all
+        that it should have. fields: free fields to set. reads: the items (`"design"`) or fields
+        (`"design/status"`) that the item is based on; it is `stale` once they change, until reads
+        are declared again. Raises InvalidInput (invalid-plan-edit), NotFound (plan-item-not-found)
+        or PayloadTooLarge (256 KiB).
+        """
+        with self._state(to_edit=True) as state:
+            self._replica.edit(list(item_writes(self._replica.generation, state, values)))
+
+    def to_dict(self) -> dict[str, Any]:
+        """All values at one moment, as JSON."""
+        with self._state():
+            names = ("id", *_FIELDS, "counters", "reads", "stale")
+            values = {name: getattr(self, name) for name in names}
+            return values | {"labels": list(self.labels), "fields": self.fields.to_dict()}
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, PlanItem):
+            return NotImplemented
+        return self._replica is other._replica and self.id == other.id
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def __repr__(self) -> str:
+        return f"PlanItem({self.id!r}, title={self.title!r}, status={self.status!r})"
+
+
+def item_id(item: T | PlanItem) -> T | str:
+    """The id of an item; anything else is returned as it is."""
+    return item.id if isinstance(item, PlanItem) else item
+
+
+def item_writes(
+    generation: PlanGeneration, state: ItemState, values: Mapping[str, Any]
+) -> Iterator[FieldWrite]:
+    """The writes for the arguments of `PlanItem.update`."""
+    item = state.name
+    for field, value in values.items():
+        if field in FIELD_RULES:
+            yield from _value_writes(state, field, value)
+        elif field == "description":
+            yield from _text_writes(state, "" if value is None else value)
+        elif field == "labels":
+            labels = _texts(item, field, value)
+            yield from (label_write(state, "add", label) for label in labels)
+            yield from (label_write(state, "discard", o) for o in state.labels if o not in labels)
+        elif field == "fields":
+            if not isinstance(value, Mapping | None):
+                raise invalid(item, field, value, "a dict")
+            entries = (value or {}).items()
+            yield from (FieldWrite(item, free_field(item, key), "set", one) for key, one in entries)
+        elif field == "reads":
+            yield from _read_writes(generation, state, _texts(item, field, value))
+        else:
+            hint = did_you_mean(field, (*_FIELDS, "fields", "reads")) or "."
+            raise InvalidInput(
+                f"Items have no field {field!r:.60}{hint} Put your own in fields={{...}}.",
+                code="invalid-plan-edit",
+                item=item,
+                field=field,
+            )
+
+
+def _text_writes(state: ItemState, text: object) -> Iterator[FieldWrite]:
+    if not isinstance(text, str):
+        raise invalid(state.name, "description", text, "text")
+    if text != state.text or (text and not state.exists):
+        edits = splices(state.text, text) if state.exists else [[0, len(state.text), text]]
+        yield FieldWrite(state.name, "description", "splice", edits)
+
+
+def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:
+    if value is not None:
+        yield FieldWrite(state.name, field, "set", _stored_value(state.name, field, value))
+    elif state.current(field):
+        yield FieldWrite(state.name, field, "unset")
+
+
+def _stored_value(item: str, field: str, value: Any) -> Any:
+    if field == "estimate" and isinstance(value, timedelta):
+        return value.total_seconds()
+    if field == "estimate" and isinstance(value, str):
+        seconds = parse_duration(value)
+        return value if seconds is None else seconds
+    if field == "status" and value not in _STATUSES and str(value).lower() in _STATUSES:
+        raise invalid(item, field, value, repr(str(value).lower()))
+    if field == "after" and isinstance(value, str | PlanItem):  # as in a flow
+        value = [value]
+    if field in {"capabilities", "after"}:
+        value = _texts(item, field, value)
+    if field == "after" and item in value:
+        raise invalid(item, field, value, "other items")
+    return value
+
+
+def _texts(item: str, field: str, value: object) -> list[str]:
+    if isinstance(value, Iterable | None) and not isinstance(value, str):
+        listed = [item_id(one) for one in value or ()]
+        if all(isinstance(one, str) for one in listed):
+            return sorted(set(listed))
+    raise invalid(item, field, value, "a list of texts")
+
+
+def _read_writes(
+    generation: PlanGeneration, state: ItemState, targets: list[str]
+) -> Iterator[FieldWrite]:
+    for target in targets:
+        other, slash, field = target.partition("/")
+        known = not slash or field in _FIELDS or field.startswith(("fields.", "counters."))
+        if other == state.name or not known:
+            raise invalid(state.name, "reads", target, "another item, or 'item/field'")
+        if not generation.item(other).exists:
+            raise item_not_found(other)
+        yield FieldWrite(state.name, f"reads.{target}", "set", read_hash(generation, target))
+    for target in state.keys("reads."):
+        if target not in targets:
+            yield FieldWrite(state.name, f"reads.{target}", "unset")
