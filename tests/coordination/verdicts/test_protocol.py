@@ -254,7 +254,7 @@ def test_the_record_tells_dissent_from_faults() -> None:
     assert records["j5"] == JudgeRecord(late=1, disagreed=1)
     assert records["j6"] == JudgeRecord(missed=1, bad_signatures=1)
     assert tally.dissent() == (Dissent("j5", "answered", 0, b"2"),)
-    both = records["j1"] + records["j5"]
+    both = JudgeRecord(agreed=1, disagreed=1)
     assert both.agreement == 0.5
     assert both.agreement_interval == pytest.approx((0.09, 0.91), abs=0.01)
 

@@ -6,8 +6,6 @@ snapshot. So it is bounded without a supervisor, and no trim has to race against
 Each step may be cancelled at any `await`: the cursor moves only together with the replica.
 """
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
-
 from __future__ import annotations
 
 import logging
