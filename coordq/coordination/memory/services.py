@@ -1,10 +1,8 @@
 """The leader's services for the memory.
 
-Moves, merges and embeds the entries of the agents' memory.
-
-Keeps the fleet's work in memory: events by rule, task summaries, and track records.
-
-While a fleet uses no memory it reads no events, and only asks every few seconds whether it does.
+`MemoryJanitor` moves entries between the tiers and embeds them. `WorkRecorder` keeps the fleet's
+work in memory: events by rule, task summaries and track records. While a fleet uses no memory, they
+only ask every few seconds whether it does.
 """
 
 from __future__ import annotations
@@ -36,6 +34,8 @@ CHECK_S: Final = 2.0
 MAINTAIN_S: Final = 60.0
 """Seconds between checks of the tier of each entry in Redis; less if `TierMover.is_due`."""
 PAGE_PAUSE_S: Final = 0.05
+EVENTS_EVERY_S: Final = 0.2
+SETTINGS_EVERY_S: Final = 2.0
 
 
 class MemoryJanitor(LeaderService):
@@ -98,10 +98,6 @@ class MemoryJanitor(LeaderService):
             return None
         embedder = self._embedder = self._embedder or MemoryEmbedder()
         return embedder if embedder.load() and embedder.name == name else None
-
-
-EVENTS_EVERY_S: Final = 0.2
-SETTINGS_EVERY_S: Final = 2.0
 
 
 class WorkRecorder(ShardService):

@@ -29,6 +29,7 @@ from tests.coordination.verdicts.simulator import (
     list_of,
     vote_of,
 )
+from tests.pages import DOCS
 from tests.raising import raises_code
 
 NEW = KEYS[9].public_key
@@ -71,7 +72,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.integration
 def test_the_examples_of_the_guide_run() -> None:
     """As they are pasted."""
-    guide = (Path(coordq.__file__).parent / "internals/verdict-protocol.md").read_text()
+    guide = (DOCS / "internals/verdict-protocol.md").read_text()
     shell, python = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("sh", "python"))
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     given = {f"{name}_bytes": Path(name).read_bytes() for name in ("list", "certificate")}
@@ -123,7 +124,7 @@ def test_a_key_is_replaced_in_the_smallest_group() -> None:
     """There the judge can neither be removed first, nor be admitted a second time."""
     judges(f"replace-key j0 {NEW} --key op")
 
-    assert read_judge_list("list").public_key_of("j0") == NEW
+    assert ("j0", NEW) in [(one.name, one.public_key) for one in read_judge_list("list").judges]
 
 
 def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
@@ -141,7 +142,7 @@ def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
             admit(NEW, proof_of_work=proof, file="b", group="b")
         with pytest.raises(coordq.CoordqError, match="no valid proof"):
             admit(KEYS[8].public_key, proof_of_work=proof)
-        assert admit(NEW, proof_of_work=proof).public_key_of("eve") == NEW
+        assert admit(NEW, proof_of_work=proof).judges[-1].public_key == NEW
         with pytest.raises(coordq.CoordqError, match="from 0 to 40"):
             client.judges.create(key="op", work_bits=41, file="c")
 
