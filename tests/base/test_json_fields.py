@@ -8,6 +8,8 @@ from dataclasses import fields
 from importlib import import_module
 from typing import Any
 
+import pytest
+
 import coordq
 from coordq.base.json_fields import JSONFields
 
@@ -24,6 +26,7 @@ def field_names(kind: Any) -> set[str]:
     return {field.name for field in fields(kind)}
 
 
+@pytest.mark.integration
 def test_hidden_fields_and_added_properties_exist() -> None:
     """These names stand in quotes, so a renamed field is easily missed, and shown after all."""
     for module in pkgutil.walk_packages(coordq.__path__, "coordq."):

@@ -97,6 +97,7 @@ def test_a_task_runs_and_its_result_is_kept(client: Client, worker: SimulatedWor
     assert client.tasks.get(handle.id).state is TaskState.SUCCEEDED
 
 
+@pytest.mark.long
 def test_enqueue_many_is_complete_and_in_order(client: Client, worker: SimulatedWorker) -> None:
     """The tasks go to all shards, and the handles have the order of the items."""
     handles = client.tasks.enqueue_many(("job", {"n": n}) for n in range(1200))

@@ -96,6 +96,7 @@ def test_missing_corpus_is_refused(tmp_path: Path) -> None:
     assert "There is no file or folder" in done.stderr
 
 
+@pytest.mark.long
 def test_debate_with_a_killed_agent(corpus: Path, redis_url: str, tmp_path: Path) -> None:
     """Each turn is spoken once and in order."""
     options = ["--texts", str(corpus), "--rounds", "2", "--url", redis_url]

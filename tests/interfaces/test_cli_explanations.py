@@ -43,6 +43,7 @@ def line_with(process: Any, text: str) -> str:
     return str(next(line for line in process.stdout if text in line))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["enqueue job --wait", "flow run flow.json --wait"])
 def test_a_wait_says_why_and_goes_on(
     shell: Shell, client: Client, tmp_path: Path, command: str
@@ -56,6 +57,7 @@ def test_a_wait_says_why_and_goes_on(
         assert process.wait(60) == 0
 
 
+@pytest.mark.long
 def test_the_command_that_dev_suggests_works_and_prints_are_shown(
     shell: Shell, tmp_path: Path
 ) -> None:

@@ -241,6 +241,7 @@ def supervisors(client: Client) -> tuple[SupervisorInfo, ...]:
     return client.engine.run(get_leader()).supervisors
 
 
+@pytest.mark.long
 def test_dev_reloads_changed_files(shell: Shell, tmp_path: Path) -> None:
     """The next task runs the new code."""
     source = tmp_path / "workers" / "hello.py"
@@ -254,6 +255,7 @@ def test_dev_reloads_changed_files(shell: Shell, tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.long
 def test_dev_reloads_after_an_error(shell: Shell, client: Client, tmp_path: Path) -> None:
     """A broken file does not end it; SIGTERM does."""
     source = tmp_path / "hello.py"
@@ -278,6 +280,7 @@ def test_dev_refuses_missing_targets(shell: Shell) -> None:
     assert "'no_such.py'" in result.stderr
 
 
+@pytest.mark.long
 def test_dev_shows_a_live_view(
     screen: Callable[..., Screen], shell: Shell, client: Client, tmp_path: Path
 ) -> None:

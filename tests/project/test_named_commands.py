@@ -62,6 +62,7 @@ def exists(words: str) -> bool:
     return known.issuperset(re.findall(r"(?<!\S)--[a-z][a-z-]*", words))
 
 
+@pytest.mark.integration
 def test_every_named_command_exists() -> None:
     """Advice that ends in "There is no command" is worse than none."""
     named = {

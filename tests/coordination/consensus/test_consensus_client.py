@@ -188,6 +188,7 @@ def isolated(ctx: Context):
 """
 
 
+@pytest.mark.long
 def test_handlers_get_the_store_of_their_worker(
     persistent_url: str, store_url: str | None, namespace: str, tmp_path: Path
 ) -> None:

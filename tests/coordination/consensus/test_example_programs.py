@@ -39,6 +39,7 @@ def run(name: str, **environment: str) -> list[str]:
     return [line for line in output.splitlines() if not line.startswith("--")]
 
 
+@pytest.mark.long
 def test_a_hundred_members_follow_the_newest_epoch(redis_url: str) -> None:
     """The news of a former leader reaches all of them last, and changes nothing."""
     lines = run("hybrid.py", COORDQ_URL=redis_url)
@@ -53,6 +54,7 @@ def test_a_hundred_members_follow_the_newest_epoch(redis_url: str) -> None:
     ]
 
 
+@pytest.mark.long
 def test_a_group_without_a_majority_stops_no_other() -> None:
     """That holds for a region and for the top group, and both catch up."""
     lines = run("hierarchy.py")

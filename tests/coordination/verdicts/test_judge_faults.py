@@ -128,6 +128,7 @@ def test_evidence_leads_to_exclusion(group: JudgeGroup, server: Server, tmp_path
     wait_until(lambda: group.client.verdicts.records()[liar].equivocations)
 
 
+@pytest.mark.long
 def test_a_judge_that_spoils_its_stream_harms_only_itself(
     group: JudgeGroup, server: Server
 ) -> None:

@@ -82,6 +82,7 @@ BUGS: dict[str, tuple[type, str, str, str, str]] = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_simulator_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each bug is one edit of the real source; a simulator that missed it would prove nothing."""

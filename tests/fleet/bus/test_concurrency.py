@@ -159,6 +159,7 @@ def reserve_repeatedly(bus: BusShard, number: int) -> Report:
     return {"both": both}
 
 
+@pytest.mark.long
 def test_only_one_process_has_a_reservation(bus: BusShard, redis_url: str) -> None:
     """Of several that try."""
     reports = run_together(bus, redis_url, [reserve_repeatedly] * PROCESSES)

@@ -180,6 +180,7 @@ def test_changed_routes_clear_the_cache() -> None:
     assert router.report().misses == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("embedder", EMBEDDERS)
 def test_many_texts_of_a_stream_are_hits_and_few_are_wrong(embedder: str) -> None:
     """For texts by which the cache was not tuned, at similarity 0.85."""

@@ -164,6 +164,7 @@ def test_a_stream_is_repeatable_and_has_frequent_requests() -> None:
 # -- thresholds ------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @given(st.sampled_from([0.0, 0.01, 0.05, 0.2]))
 def test_a_calibrated_threshold_keeps_its_error_rate(false_rate: float) -> None:
     """For the texts it was calculated from."""

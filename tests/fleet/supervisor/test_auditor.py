@@ -41,6 +41,7 @@ def test_leader_repairs_and_reports_it(shard: ShardClient, new_supervisor: NewSu
     supervisor.wait_for(f"repaired {task_id}: {event.detail}")
 
 
+@pytest.mark.long
 def test_audit_beside_busy_workers_repairs_nothing(
     client: Client, shard: ShardClient, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:

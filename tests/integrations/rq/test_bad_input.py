@@ -232,6 +232,7 @@ def test_with_json_nothing_is_unpickled(
     assert not (tmp_path / "attacked").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [

@@ -132,6 +132,7 @@ def test_with_one_attempt_a_killed_workers_job_is_abandoned(
     assert len(runs(job)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"result_ttl": 0}, {"retry": Retry(max=1, interval=600)}])
 def test_a_kill_after_the_commit_repeats_nothing(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, options: dict[str, object]

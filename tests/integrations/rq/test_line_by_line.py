@@ -154,6 +154,7 @@ def check_column(page: str, library: str, folder: Path, url: str) -> None:
                 side.wait_for(lines[-1], ast.literal_eval(value[1]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("page", "library"), COLUMNS)
 def test_each_row_gives_the_value_that_it_names(
     page: str, library: str, server_binary: Path, tmp_path: Path

@@ -71,6 +71,7 @@ def ask_redis(redis_url: str) -> Iterator[Ask]:
         yield lambda tree, result: script(args=[tree, result]) == 1
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 @settings(max_examples=by_form(short=500, long=1500))
 @given(tree=TREES, result=RESULTS)

@@ -298,6 +298,7 @@ def test_every_task_has_one_row(graph: Graph) -> None:
     assert shown == sorted(node.title for node in graph.nodes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("draw", [svg, mermaid, text])
 def test_a_large_flow_is_drawn(draw: Any) -> None:
     """Ten thousand similar tasks are one node."""

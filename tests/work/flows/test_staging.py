@@ -93,6 +93,7 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("done", range(6))
 def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) -> None:
     """It has one effect."""
@@ -201,6 +202,7 @@ def test_staged_tasks_are_retried_with_their_flow(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
 
 
+@pytest.mark.long
 def test_a_child_waits_for_all_new_parents_or_none(flows: FlowClient, redis_url: str) -> None:
     """When its last old parent ends at the same time."""
     for _ in range(8):

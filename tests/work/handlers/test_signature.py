@@ -192,6 +192,7 @@ def counting() -> Iterator[int]:
     yield 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("value", "problem"),
     [

@@ -96,6 +96,7 @@ def test_an_expression_with_an_hour_follows_the_clock() -> None:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("tz", "day"), CHANGES, ids=str)
 @pytest.mark.parametrize("hours", [(0,), (2,), (1, 2, 3), tuple(range(24))])
 @pytest.mark.parametrize("minutes", [(30,), (0, 20, 40)])

@@ -72,6 +72,7 @@ def test_short_ids_keep_version_and_fence(shard: ShardClient) -> None:
     assert told == [(claim.id, 2, claim.fence) for claim in claims]
 
 
+@pytest.mark.long
 def test_the_stream_is_capped(shard: ShardClient) -> None:
     """It is for watching, not for storage."""
     for _ in range(40):

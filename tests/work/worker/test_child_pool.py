@@ -17,6 +17,7 @@ from tests.work.worker.child_pools import child_pool_of
 from tests.work.worker.worker_process import AGENT
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["drain", "stop", "kill"])
 def test_command_reaches_child_that_is_being_started(
     redis_url: str, namespace: str, tmp_path: Path, command: str

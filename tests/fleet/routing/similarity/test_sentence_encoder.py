@@ -77,6 +77,7 @@ def test_a_cached_model_needs_no_network(tmp_path: Path) -> None:
             hub.accept()
 
 
+@pytest.mark.long
 def test_without_the_hub_the_error_says_what_helps(folder: Path) -> None:
     """A folder does; nothing falls back to another embedder."""
     offline = {"HF_HUB_CACHE": str(folder / "empty"), "HF_HUB_OFFLINE": "1"}

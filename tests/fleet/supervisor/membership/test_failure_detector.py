@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.fleet.supervisor.membership.member_list import WorkerHealth
 from tests.fleet.supervisor.membership.simulated_fleet import BEAT_MS, SimulatedFleet
 
@@ -63,6 +65,7 @@ def test_a_worker_that_shuts_down_is_not_suspected() -> None:
     assert leaver.name not in fleet.members
 
 
+@pytest.mark.long
 def test_a_thousand_workers_cause_no_false_suspicion() -> None:
     """For two minutes, with intervals that vary by a fifth."""
     fleet = SimulatedFleet()
