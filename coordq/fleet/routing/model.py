@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, TypeAlias
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
-from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge, is_error
+from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge
 
 ROUTES_MAX: Final = 10_000
 PHRASES_MAX: Final = 200
@@ -19,6 +19,9 @@ PHRASE_MAX: Final = 1_000
 TEXT_MAX: Final = 16_384
 """Characters of a text that is routed."""
 _KEYS: Final = ("texts", "threshold")
+
+CANDIDATES_SHOWN: Final = 5
+"""Candidates that an explanation lists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +55,6 @@ def checked_route(name: Any, given: Any) -> Route:
     try:
         check_name("route", name)
     except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
         raise InvalidInput(str(error), code="invalid-routes", route=name) from error
     if isinstance(given, Route):
         given = {"texts": given.texts, "threshold": given.threshold}
@@ -131,8 +132,6 @@ def _invalid(name: str, what: str) -> InvalidInput:
 Rule: TypeAlias = Literal["phrase", "nearest", "fallback", "none"]
 Cached: TypeAlias = Literal["no", "exact", "similar"]
 
-CANDIDATES_SHOWN: Final = 5
-"""Candidates that an explanation lists."""
 _REASONS: Final = {
     "phrase": "the text is one of its phrases",
     "nearest": "it is the most similar route, and reaches its threshold",
