@@ -33,11 +33,28 @@ if not state then
   }
 end
 
-local tags, seen = {}, {}
-for tag in string.gmatch(state.tags .. ',' .. ARGV[8], '[^,]+') do
-  if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
+local function all_tags(entry)
+  local tags, seen = {}, {}
+  for tag in string.gmatch(entry.tags .. ',' .. ARGV[8], '[^,]+') do
+    if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
+  end
+  return tags
 end
-if #tags > tonumber(ARGV[13]) then return { 'tags' } end
+
+local function count_add(entry)
+  if tonumber(ARGV[7]) > tonumber(entry.importance) then entry.importance = ARGV[7] end
+  entry.tags, entry.count, entry.used_ms = table.concat(all_tags(entry), ','), entry.count + 1, now
+end
+
+-- Searches show a merged entry as the one that was kept, so the add counts for that too.
+local kept_id, kept
+if state.superseded_by ~= '' and not old then
+  for _, each in ipairs(memory.merged(id)) do
+    local other = memory.read(each)
+    if other and other.superseded_by == '' then kept_id, kept = each, other end
+  end
+end
+if #all_tags(kept or state) > tonumber(ARGV[13]) then return { 'tags' } end
 
 local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
 local bytes = stored == '' and #body or #stored + #vector
@@ -46,7 +63,7 @@ if tier ~= state.tier then
   local others = memory.total('bytes') - (state.counted and state.counted.bytes or 0)
   if too_many or others + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
 end
-local needs_room = stored == '' or #table.concat(tags, ',') > #state.tags
+local needs_room = stored == '' or #table.concat(all_tags(state), ',') > #state.tags
 if needs_room and not memory.fits(#body, 1) then return { 'maxmemory', memory.limit(), tier } end
 
 if stored == '' then
@@ -65,9 +82,14 @@ else
 end
 redis.call('ZADD', root .. 'indexed', 0, id)
 state.tier, state.bytes = tier, bytes
-if tonumber(ARGV[7]) > tonumber(state.importance) then state.importance = ARGV[7] end
-state.tags, state.count, state.used_ms = table.concat(tags, ','), state.count + 1, now
+count_add(state)
+if kept then
+  count_add(kept)
+  memory.update(kept_id, kept)
+  memory.review(kept_id, kept)
+end
 if old and old.superseded_by == '' then
+  if state.superseded_by ~= '' then memory.unmerge(id) end
   old.superseded_by, state.superseded_by = id, ''
   memory.update(old_id, old)
   memory.review(old_id, old)

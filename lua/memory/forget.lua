@@ -1,6 +1,8 @@
 --[[
 memory/forget: removes an entry from Redis, and leaves a tombstone for the cold store; shard 0 only.
 
+Entries that were merged with it say the same, and go too.
+
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  nonce       of this call
@@ -15,12 +17,14 @@ Returns  {found, version}
 local nonce, id = ARGV[1], ARGV[2]
 local found = memory.earlier_result(nonce)
 if not found then
-  local state = memory.live(id)
-  found = state and 1 or 0
-  memory.delete(id)
-  if not state or state.tier ~= 'hot' then
-    local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(id))
-    redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), id)
+  found = memory.live(id) and 1 or 0
+  for _, each in ipairs(memory.merged(id)) do
+    local state = memory.live(each)
+    memory.delete(each)
+    if not state or state.tier ~= 'hot' then
+      local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(each))
+      redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), each)
+    end
   end
   memory.keep_result(nonce, found)
 end

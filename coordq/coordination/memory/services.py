@@ -1,8 +1,10 @@
 """The leader's services for the memory.
 
-`MemoryJanitor` moves entries between the tiers and embeds them. `WorkRecorder` keeps the fleet's
-work in memory: events by rule, task summaries and track records. While a fleet uses no memory, they
-only ask every few seconds whether it does.
+Moves, merges and embeds the entries of the agents' memory.
+
+Keeps the fleet's work in memory: events by rule, task summaries, and track records.
+
+While a fleet uses no memory it reads no events, and only asks every few seconds whether it does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides by importance and use which entries stay warm.
+"""Decides by importance and use which entries stay warm, and which say the same.
 
 Strength decays exponentially, and each use slows the decay: the forgetting curve, as in MemoryBank
 (Zhong et al., 2023). It is calculated from the time, so decay writes nothing.
@@ -6,15 +6,19 @@ Strength decays exponentially, and each use slows the decay: the forgetting curv
 
 from __future__ import annotations
 
+import json
 import math
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Final
 
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import JSONFields
 from coordq.base.wording import pluralize
 from coordq.coordination.memory.model import MemoryEntry
+from coordq.fleet.routing.similarity.key_terms import negation, numbers
 
 HALF_LIFE_MS: Final = 7 * 86_400_000
 """Of an entry that was added once and never used."""
@@ -22,6 +26,9 @@ WARM_STRENGTH: Final = 0.05
 """A weaker entry becomes cold."""
 TEXT_BYTES: Final = 600
 """What Redis needs for a text beside its own bytes, as in lua/lib/memory.lua."""
+MERGED_CHARACTERS_MAX: Final = 2000
+_ARTICLE: Final = re.compile(r"(?<!\S)(?:[Tt]he|[Aa]n|^A|a) (?!few|little)(?=[^\W\d_])")
+_CONTRACTION: Final = re.compile(r"\b(do|does|did|is|are|was|were|has|have|should|must)n't\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +91,26 @@ def warm_room(sized: Iterable[tuple[MemoryEntry, int]], used_bytes: int, limit_b
     return round(0.7 * limit_bytes) - (used_bytes - warm)
 
 
-def explain(entry: MemoryEntry, now_ms: int, store: str, *, used: bool) -> TierExplanation:
+def merge_key(entry: MemoryEntry) -> str:
+    """Is equal for entries that differ only in articles, contractions, commas or a full stop.
+
+    All other words and signs must be the same, in order. Similarity does not decide, because
+    "Ada pays Bob 5" and "Bob never pays Ada 50" are similar.
+    """
+    if len(entry.content) > MERGED_CHARACTERS_MAX:
+        return entry.id
+    text = " ".join(entry.content.replace("\u2019", "'").split())
+    text = _CONTRACTION.sub(r"\1 not", _ARTICLE.sub("", text).lower())
+    text = re.sub(r"(?<=\w)\.$|(?<=[a-z])!$", "", text)
+    if not numbers(text) and not any(map(negation, text.split())):  # "no, deploy" needs its comma
+        text = text.replace(", ", " ")
+    same = json.dumps([entry.namespace, entry.scope, entry.type, entry.data, text], sort_keys=True)
+    return blake2b(same.encode(), digest_size=16).hexdigest()
+
+
+def explain(
+    entry: MemoryEntry, now_ms: int, store: str, *, merged: bool, used: bool
+) -> TierExplanation:
     """Says why an entry is in its tier.
 
     store: where it is if it is cold. used: whether the leader has yet to see a use of a cold one.
@@ -94,7 +120,7 @@ def explain(entry: MemoryEntry, now_ms: int, store: str, *, used: bool) -> TierE
     if entry.expires_ms:
         reason += f"its time to live ends in {format_duration(max(0, entry.expires_ms - now_ms))}."
     else:
-        cause = _cause(entry, now, used=used)
+        cause = _cause(entry, now, merged=merged, used=used)
         reason += (
             f"{cause}. Its strength is {now:.2g}: importance "
             f"{entry.importance:g}, unused for {format_duration(max(0, now_ms - entry.used_ms))}, "
@@ -104,10 +130,10 @@ def explain(entry: MemoryEntry, now_ms: int, store: str, *, used: bool) -> TierE
     return TierExplanation(entry.id, entry.tier, now, round(half_life), reason)
 
 
-def _cause(entry: MemoryEntry, now: float, *, used: bool) -> str:
+def _cause(entry: MemoryEntry, now: float, *, merged: bool, used: bool) -> str:
     due = ", so the leading supervisor will make it cold" if entry.tier == "warm" else ""
     if entry.superseded_by:
-        return f"it was superseded by {entry.superseded_by}{due}"
+        return f"it was {'merged into' if merged else 'superseded by'} {entry.superseded_by}{due}"
     if now < WARM_STRENGTH:
         return f"it is weaker than {WARM_STRENGTH}{due}"
     if entry.tier == "warm":

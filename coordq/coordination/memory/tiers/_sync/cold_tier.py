@@ -124,12 +124,17 @@ class ColdTier:
         return valid[0]
 
     def forget(self, entry_id: str) -> None:
-        """Deletes the row of a forgotten entry. If the store fails, its tombstone hides the row."""
+        """Deletes the rows of a forgotten entry and of those that were merged with it.
+
+        Their tombstones have the same version. If the store fails, these hide the rows.
+        """
         try:
             store, _ = self.open()
-            version = self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
-            if store is not None and version:
-                self.blocking(store.forget, {entry_id: int(float(version))})
+            if store is not None and (
+                version := self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
+            ):
+                together = self._tombstones(version, version)
+                self.blocking(store.forget, {one.id: one.version for one in together})
             self.purge()
         except STORE_ERRORS as error:
             _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
@@ -137,7 +142,7 @@ class ColdTier:
     def purge(self) -> int:
         """Hands some old tombstones over from Redis to the store. Returns how many."""
         store, status = self.open()
-        tombstones = self._tombstones((status.now_ms - TOMBSTONE_MS) * 1000)
+        tombstones = self._tombstones("-inf", (status.now_ms - TOMBSTONE_MS) * 1000)
         if not tombstones:
             return 0
         if store is not None:
@@ -146,8 +151,8 @@ class ColdTier:
             self._engine.run(tier_calls.move(self.epoch, status.identity, "purge", tombstones))
         )
 
-    def _tombstones(self, highest: int) -> list[MemoryEntry]:
-        span = ("-inf", highest, "WITHSCORES", "LIMIT", 0, BATCH)
+    def _tombstones(self, lowest: Argument, highest: Argument) -> list[MemoryEntry]:
+        span = (lowest, highest, "WITHSCORES", "LIMIT", 0, BATCH)
         reply = self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
         return read_each(
             "memory tombstone",
@@ -175,10 +180,14 @@ class ColdTier:
     def explain(self, entry: MemoryEntry) -> retention.TierExplanation:
         """Says why an entry is in its tier."""
         status = self._engine.run(tier_calls.tier_status())
+        merged = False
+        if entry.superseded_by:
+            both = (entry.id, entry.superseded_by)
+            merged = all(self.command("HMGET", memory_keys.memory_merged, *both))
         in_redis = self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
         place = "Redis" if in_redis is not None else status.shown or "the cold store"
         used = self.command("ZSCORE", memory_keys.memory_review, entry.id)
-        return retention.explain(entry, status.now_ms, place, used=bool(used))
+        return retention.explain(entry, status.now_ms, place, merged=merged, used=bool(used))
 
     def close(self) -> None:
         """Closes the connection to the store. It blocks."""
