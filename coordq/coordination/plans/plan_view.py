@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.coordination.plans.crdt.edits import FieldWrite
-from coordq.coordination.plans.crdt.model import PlanChange, PlanConflict
-from coordq.coordination.plans.model import PlanItem, item_id, item_writes
+from coordq.coordination.plans.items import PlanItem, item_id, item_writes
+from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.shared_values import (
-    ReplicaProtocol,
     SharedCounter,
     SharedMap,
     SharedRegister,
@@ -22,18 +21,21 @@ from coordq.coordination.plans.shared_values import (
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.fleet.bus.causal.clock import CausalRelation
 
+if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.replica import Replica
+
 
 class PlanView:
     """The items and shared values of a plan, as one replica knows them."""
 
-    def __init__(self, replica: ReplicaProtocol) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
     def add(self, item: str, /, **values: Any) -> PlanItem:
         """Adds an item; `PlanItem.update` describes the values and their errors.
 
         Concurrent adds of one id give one item, with the fields of all. Raises InvalidInput
-        (invalid-name), or InvalidInput (invalid-plan-edit) if the plan has the item already.
+        for a bad id (invalid-name), or if the plan has the item already (invalid-plan-edit).
         """
         with self._replica.lock:
             generation = self._replica.generation

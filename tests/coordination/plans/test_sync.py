@@ -7,7 +7,6 @@ import os
 import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from coordq.base import clock
 from coordq.coordination.plans.replication._sync.storage import CHUNK_BYTES
 from coordq.errors import ClientClosed, InvalidOption, RedisUnreachable
 from tests.coordination.plans.plan_fleet import PlanFleet, settle
+from tests.pages import DOCS
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
@@ -235,7 +235,7 @@ def test_bad_input_is_refused(
 def test_the_guide_runs(fleet: PlanFleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its first example, as pasted."""
     monkeypatch.setenv("COORDQ_URL", f"{fleet.url}?ns={fleet.namespace}")
-    guide = (Path(coordq.__file__).parent / "agents/plans.md").read_text()
+    guide = (DOCS / "agents/plans.md").read_text()
 
     exec(guide.split("```python")[1].split("```")[0], {})  # noqa: S102 - our own text
 

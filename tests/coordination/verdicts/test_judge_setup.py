@@ -11,13 +11,13 @@ import pytest
 import redis
 from click.testing import CliRunner, Result
 
-import coordq
 from coordq.interfaces.cli.root import cli
+from tests.pages import DOCS
 from tests.servers import Server
 
 pytestmark = pytest.mark.integration
 
-GUIDE = Path(coordq.__file__).parent / "coordination/verdicts.md"
+GUIDE = DOCS / "coordination/verdicts.md"
 
 
 def run(line: str) -> Result:

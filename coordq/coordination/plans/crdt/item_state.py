@@ -23,7 +23,7 @@ from coordq.coordination.plans.crdt.edits import (
     to_json,
 )
 from coordq.coordination.plans.crdt.loro_document import EditPosition
-from coordq.coordination.plans.crdt.model import PlanChange
+from coordq.coordination.plans.model import PlanChange
 
 HISTORY_KEPT: Final = 20
 """The latest changes of an item that survive a trim, beside the last write of each field."""

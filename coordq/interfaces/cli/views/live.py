@@ -54,7 +54,7 @@ class TerminalDashboard:
         self._rates: deque[float] = deque(maxlen=HISTORY)
         self._last: tuple[float, int] | None = None
 
-    def draw(self, *, title: str = "") -> RenderableType:
+    def draw(self) -> RenderableType:
         """The view as it is now."""
         stats = stats_with_jobs(self._client)
         fleet = self._client.fleet.status()
@@ -64,7 +64,7 @@ class TerminalDashboard:
         dead = name_jobs(self._client, dead)
         self._measure(stats)
         parts: list[RenderableType] = [
-            styled(title or f"coordq {self._client.namespace}", style="bold"),
+            styled(f"coordq {self._client.namespace}", style="bold"),
             *(styled(line.text, style=line.style) for line in fleet_lines(fleet)),
             styled(summary_line(stats)),
             self._throughput(),

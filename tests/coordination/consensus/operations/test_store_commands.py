@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,10 +14,11 @@ import coordq
 from tests.coordination.consensus.stores import start_cluster
 from tests.fixtures.commands import Shell
 from tests.interfaces.test_cli_advise import parse
+from tests.pages import DOCS
 
 pytestmark = pytest.mark.integration
 
-GUIDE = Path(coordq.__file__).parent / "coordination/consensus-stores.md"
+GUIDE = DOCS / "coordination/consensus-stores.md"
 Run = Callable[..., Any]
 
 
