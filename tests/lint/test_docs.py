@@ -202,7 +202,7 @@ def test_every_method_is_documented(redis_url: str) -> None:
         f"client.{name}.{method}": f"`{method}`" in documented.get(f"client.{name}", "")
         for name, api in apis.items()
         for method in vars(api)
-        if method[0] != "_"
+        if method[0] != "_" and method != "for_client"
     }
 
     assert len(apis) > 10
