@@ -53,9 +53,13 @@ INTERNAL = {
     "client.breakers.needs_refresh",
     "client.breakers.refresh",
     "client.bus.close",
+    "client.consensus.close",
     "client.flows.close",
+    "client.plans.close",
     "client.sessions.for_handler",
     "client.tasks.close",
+    "client.verdicts.check_result",
+    "client.verdicts.trusted_list",
 }
 """Methods that only coordq itself calls."""
 
