@@ -22,7 +22,7 @@ from pathlib import Path
 import grimp
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDERS = ("coordq", "fleet", "workers", "lua", "scripts", "tests")
+FOLDERS = ("coordq", "workers", "lua", "scripts", "tests")
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -71,7 +71,7 @@ def measure(root: Path) -> CodeSize:
     sources = {name: list(_sources(root / name)) for name in FOLDERS}
     folders = {name: _folder_size(files) for name, files in sources.items()}
     tests = [one for path in sources["tests"] for one in _functions(path) if _is_test(one)]
-    code = sum(folders[name].lines for name in ("coordq", "fleet", "workers", "lua"))
+    code = sum(folders[name].lines for name in ("coordq", "workers", "lua"))
     graph = grimp.build_graph("coordq", cache_dir=None, exclude_type_checking_imports=True)
     _, cycles = _depth_and_cycles(
         {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}

@@ -24,20 +24,19 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
     )
     imports_no_coordq = {"engine/embedded/watchdog.py"}
 
-    assert files_with(starts) - imports_no_coordq == {"background_tasks.py"}
+    assert files_with(starts) - imports_no_coordq == {"base/background_tasks.py"}
 
 
 def test_only_read_json_parses_stored_json() -> None:
     """`json.loads` raises RecursionError, which no `except ValueError` catches."""
     read_nothing_stored = {
-        "file_reader.py",
+        "base/file_reader.py",
         "interfaces/cli/task_arguments.py",
         "work/worker/executor/isolated_main.py",
         "work/worker/executor/isolated_process.py",
         "work/process/logs.py",
-        "similarity/word_vectors.py",
         "work/tasks/type_codec.py",
         "work/tasks/payload.py",
     }
 
-    assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"json_fields.py"}
+    assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"base/json_fields.py"}

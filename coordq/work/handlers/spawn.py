@@ -6,14 +6,17 @@ import dataclasses
 import hashlib
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic_core import to_json
 
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
-from coordq.work.handlers.durable_context import SpawnRequest
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.durable_context import SpawnRequest
+
 
 T = TypeVar("T")
 
