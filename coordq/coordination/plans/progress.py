@@ -20,7 +20,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_each, read_ms
 from coordq.work.flows.milestones import Milestone, milestones
 
-MILESTONES_MAP: Final = "coordq.work.flows.milestones"
+MILESTONES_MAP: Final = "coordq.milestones"
 """The shared map of a plan that holds its milestones: {needs, by in ms} by name."""
 REASONS_MAX: Final = 20
 _LOST: Final = {"failed": "has failed", "cancelled": "was cancelled"}

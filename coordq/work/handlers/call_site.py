@@ -24,7 +24,14 @@ from typing import Any, Final
 
 from coordq.base.content_hash import digest
 
-_CALLERS: Final = ("coordq.work.", "coordq.fleet.", "coordq.testing.", "asyncio.", "concurrent.")
+_CALLERS: Final = (
+    "coordq.work.",
+    "coordq.fleet.bus.listeners.",
+    "coordq.testing.",
+    "asyncio.",
+    "concurrent.",
+)
+"""The modules that call handlers. `client.breakers.call` is not one: a handler calls it."""
 _NO_NEXT: Final = (
     "JUMP_FORWARD",
     "JUMP_BACKWARD",
