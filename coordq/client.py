@@ -119,7 +119,7 @@ class AsyncClient:
 
     @property
     def gossip_seeds(self) -> str | None:
-        """What was given as `gossip`."""
+        """The gossip members that were given to `connect`; None if there were none."""
         return self._gossip_seeds
 
     @property

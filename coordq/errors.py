@@ -110,7 +110,7 @@ class RedisUnreachable(CoordqError, ConnectionError):
 
 
 class VoterFailed(CoordqError):
-    """The server of a voter did not start, or has ended. The message says why. Facts: path."""
+    """An etcd member of `coordq consensus dev` did not start, or has ended. Facts: path."""
 
 
 class GossipUnreachable(CoordqError, ConnectionError):

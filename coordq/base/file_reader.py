@@ -5,8 +5,7 @@ aliases and tags are errors; dates, `on`, `yes` and `no` are text. Numbers are t
 except that digits with a leading zero are text. Keys are always text.
 
 Every error is a ValueError whose message can follow the name of the file.
-
-It also has the helpers for parsed values: `${NAME}`, unknown keys and durations.
+The module also has the helpers for parsed values: `${NAME}`, unknown keys and durations.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The async engine: the same calls, for event loops.
+"""The async engine: runs calls on the server that holds their shard, from any event loop.
 
 Besides the pool for single calls there are dedicated connections, for blocking commands and for
 calls that must stay in order.

@@ -1,8 +1,7 @@
 """A script call as a value: which script, on which shard, its arguments, and how to read the reply.
 
-The packages above return Calls and never talk to Redis. The sync engine runs them on one kind of
-connection, the async engine on another, and a batch runs many of them. So the clients cannot drift
-apart, and an operation can be tested without a server.
+The `calls.py` of each feature returns Calls and never talks to Redis. Either engine runs them,
+alone or many at once.
 """
 
 from __future__ import annotations

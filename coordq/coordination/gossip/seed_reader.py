@@ -1,4 +1,4 @@
-"""Finds gossip members through Redis: workers and supervisors have their address in their info."""
+"""Reads the seeds of `seeds.py` from a thread that has no connection to Redis."""
 
 from __future__ import annotations
 

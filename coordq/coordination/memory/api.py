@@ -62,7 +62,7 @@ EMBED_S: Final = 0.25
 class AsyncMemoryAPI(AsyncMemoryAtWork):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
-    Bad arguments raise a subclass of InvalidInput, and nothing is stored.
+    Bad arguments raise InvalidInput, and nothing is stored.
     """
 
     def __init__(self, engine: AsyncEngine) -> None:

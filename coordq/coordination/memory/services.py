@@ -1,10 +1,8 @@
 """The leader's services for the memory.
 
-Moves, merges and embeds the entries of the agents' memory.
-
-Keeps the fleet's work in memory: events by rule, task summaries, and track records.
-
-While a fleet uses no memory it reads no events, and only asks every few seconds whether it does.
+`MemoryJanitor` moves, merges and embeds entries. `WorkRecorder` keeps the fleet's work in the
+memory: events by rule, task summaries, and track records. While a fleet uses no memory, it reads no
+events, and only asks every few seconds whether that has changed.
 """
 
 from __future__ import annotations

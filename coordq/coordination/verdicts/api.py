@@ -193,8 +193,6 @@ class AsyncVerdictsAPI(AsyncAPIBase):
     ) -> Verdict:
         """Returns the verdict in a result, or raises InvalidInput."""
         group = request.quorum.group
-        with suppress_errors(
-            "invalid-certificate"
-        ):  # the list may have changed within the last second
+        with suppress_errors("invalid-certificate"):  # the list may have just changed
             return request.verify(result, task_id, await self.trusted_list(group))
         return request.verify(result, task_id, await self.trusted_list(group, fresh=True))

@@ -118,7 +118,7 @@ def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
 def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[UpdateResult]:
     """Replace the overrides of an operator.
 
-    overrides: JSON, as `agent_profile.overrides_text` makes it.
+    overrides: JSON, as `model.overrides_text` makes it.
     """
     return Call("agents/override", 0, (name, version, overrides, by), _read_result)
 

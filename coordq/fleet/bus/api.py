@@ -186,10 +186,11 @@ class AsyncBusAPI(AsyncAPIBase):
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
 
-        wait: seconds to wait until all have acknowledged it. Raises CoordqError
-            (delivery-incomplete), with the groups `@<agent>` that have not in `facts["missing"]`.
-            The message still waits for them.
-            Raises ChannelFull if it was shed.
+        wait: seconds to wait until all have acknowledged it.
+
+        With `wait` it raises ChannelFull if the message was shed, and CoordqError
+        (delivery-incomplete) if some have not acknowledged it in time. `facts["missing"]` names
+        their groups, `@<agent>`; the message still waits for them.
         """
         wait_s = arguments.timeout("wait", wait)
         published = await self.publish(BROADCAST, body, **options)
@@ -331,9 +332,9 @@ class AsyncBusAPI(AsyncAPIBase):
         to: an agent, or a topic with a dot, or `topic:<word>`. The first group that answers counts.
         timeout: seconds to wait for the answer. Options are those of `publish`.
 
-        Raises WaitTimeout, AskFailed, AgentNotFound, NotFound (group-not-found) when nobody
-        subscribes to the topic, AskFailed (question-cycle) in a listener for which the answer has
-        to wait, and the errors of `publish`.
+        Raises WaitTimeout, AgentNotFound, NotFound (group-not-found) when nobody subscribes to the
+        topic, AskFailed (with the code question-cycle if the answer has to wait for the listener
+        that asks), and the errors of `publish`.
         """
         async for reply in self._ask(to, body, timeout, options, parts=False):
             last = reply

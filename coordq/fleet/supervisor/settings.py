@@ -1,4 +1,4 @@
-"""The settings of a supervisor; `start.run_supervisor` runs one."""
+"""The settings of a supervisor; `run_supervisor` runs one."""
 
 from __future__ import annotations
 

@@ -66,9 +66,8 @@ class AsyncTopologyAPI(AsyncAPIBase):
         `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
         `in_flight` and `adapt`. See coordq.Topology.
 
-        Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
-        (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without
-        one NotReplicated.
+        Raises InvalidInput (invalid-topology, invalid-name), which names the agents concerned, and
+        Conflict; with a consensus store NoMajority and WrongConsensusStore, else NotReplicated.
         """
         _check_arguments(expected_version, by, reason)
         topology = await self._build(kind, members, options)

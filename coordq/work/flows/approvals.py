@@ -1,4 +1,4 @@
-"""Approvals and signals for waiting tasks."""
+"""Approves or rejects what a task, or a step of a flow, waits for."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

@@ -1,9 +1,7 @@
 """What an agent's definition says besides its handlers: persona, interests, weight and more.
 
-The registry shows it; balancers and recommendations use it.
-
-coordq does nothing with it. A handler may put `ctx.persona.prompt()` before its request to a model,
-or use single fields.
+The registry shows it; balancers and recommendations use it. The persona is also for the agent's own
+handlers, which may put `ctx.persona.prompt()` before a request to a model, or use single fields.
 """
 
 from __future__ import annotations

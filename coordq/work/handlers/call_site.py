@@ -2,11 +2,10 @@
 
 It reads bytecode, because a deploy may replace the source files under a running worker.
 
-Numbers a handler's equal waits, or its spawns without a key, alike in all of its runs.
-
-A run that has read its checkpoint may leave out calls that came before it, so the checkpoint stores
-the counter. A call that was made before the checkpoint gets its old number again. One in a loop
-with the checkpoint, or at a new place, counts on from there.
+With that, `CallCounter` gives a handler's equal waits, or its spawns without a key, the same
+numbers in all of its runs. A run that has read its checkpoint may leave out calls that came before
+it, so the checkpoint stores the counter. A call that was made before the checkpoint gets its old
+number again. One in a loop with the checkpoint, or at a new place, counts on from there.
 """
 
 from __future__ import annotations

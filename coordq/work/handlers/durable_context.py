@@ -178,10 +178,9 @@ class DurableContext:
             its result is kept beyond result_ttl only once it has been waited for.
         options: as in coordq.TaskOptions.
 
-        Raises InvalidInput, Refused (flow-ended, dependency-cycle), RedisFull, and InvalidInput
-        (spawn-key-reused) if the key was used with another task or other arguments, in this run or
-        an earlier one. A loop that continues from checkpoints needs keys for children that are
-        equal.
+        Raises Refused (flow-ended, dependency-cycle), RedisFull and InvalidInput, whose code is
+        spawn-key-reused if the key was used with another task or other arguments, in this run or an
+        earlier one. A loop that continues from checkpoints needs keys for children that are equal.
         """
         check_key(key)
         _check_spawn(task, args, options)

@@ -2,7 +2,7 @@
 
 `12:00:01 worker web-3.4711-07af child 0 (pid 4712) serves: echo (1 task) from default`
 
-logging.md says how an application uses the formatters and the filter in its own configuration.
+docs/production/logging.md says how an application uses the formatters and the filter itself.
 """
 
 from __future__ import annotations

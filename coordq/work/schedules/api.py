@@ -74,8 +74,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             keeps. Default: only one of the same task.
         Other options are those of coordq.TaskOptions, for each task.
 
-        Raises InvalidInput (invalid-schedule) and other InvalidInput, Conflict, RedisFull,
-        RedisUnreachable.
+        Raises InvalidInput (invalid-schedule, among others), Conflict, RedisFull, RedisUnreachable.
         """
         schedule = build_schedule(name, task, args, options)
         view = await operations.add(self._engine, schedule, paused=paused, may_replace=replace)

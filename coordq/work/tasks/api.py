@@ -1,4 +1,4 @@
-"""`client.tasks`: enqueue tasks, wait for results, look at tasks and change them."""
+"""`client.tasks`: enqueue tasks, wait for their results, inspect and change them."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -239,7 +239,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         queries.check_task_id(task_id)
         return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
-    # -- look ----------------------------------------------------------------------------------
+    # -- inspect -------------------------------------------------------------------------------
 
     async def get(self, task_id: str) -> Task:
         """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""

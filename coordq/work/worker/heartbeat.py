@@ -1,10 +1,7 @@
 """The worker's heartbeat: one round trip per shard and beat extends every lease of the worker.
 
-Most beats are brief, made of plain commands; a full one reports and learns everything else (see
-`heartbeat.py`). The parent sends them, because a child cannot be trusted to: a handler
-that blocks the event loop, or a C extension that holds the GIL, would silence a healthy process.
-
-Decides which of a worker's heartbeats must be full, and which can be brief.
+The parent sends the beats, because a child cannot be trusted to: a handler that blocks the event
+loop, or a C extension that holds the GIL, would silence a healthy process.
 
 A full beat is the script `tasks/heartbeat`: it reports everything, and returns all news. A script
 costs Redis much more than plain commands. So what every beat must say, that the worker is alive and

@@ -1,4 +1,4 @@
-"""The settings of a worker; `start.run_worker` runs one."""
+"""The settings of a worker; `run_worker` runs one."""
 
 from __future__ import annotations
 

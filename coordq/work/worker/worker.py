@@ -1,8 +1,6 @@
 """A worker's parent process: starts children, sends heartbeats, passes on commands, shuts down.
 
 It loads none of the user's code, so nothing that a handler does can delay a heartbeat.
-
-Runs a worker: `run_worker(settings)` returns the exit code.
 """
 
 from __future__ import annotations
@@ -412,8 +410,7 @@ def run_worker(settings: WorkerSettings) -> int:
     """Run a worker until it is told to stop; returns the process's exit code.
 
     0: it ended in good order. 1: its targets cannot be loaded, or it had to be killed.
-    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
-    (RedisUnreachable, ...).
+    Raises InvalidOption, InvalidInput (invalid-name), and the errors of `open_engine`.
     Must be called from the main thread: it handles the signals TERM, INT, QUIT and USR1.
     """
     settings.check()

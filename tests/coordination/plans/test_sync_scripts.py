@@ -1,4 +1,4 @@
-"""The scripts of lua/plan: each may be repeated, and what they store is bounded."""
+"""The scripts of lua/plans: each may be repeated, and what they store is bounded."""
 
 from __future__ import annotations
 

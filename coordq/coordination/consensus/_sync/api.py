@@ -135,11 +135,11 @@ class ConsensusGroup:
     def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
         """Writes a JSON value of at most 1,000,000 bytes, and returns it with its new version.
 
-        key: 1 to 200 of letters, digits and `_./:@=-`. Raises InvalidInput (invalid-name) for
-        another.
+        key: 1 to 200 of letters, digits and `_./:@=-`.
         if_version: raises Conflict unless the key has this version; 0: unless it is missing.
 
-        Raises InvalidInput (invalid-value) for what would not read back as it is, PayloadTooLarge.
+        Raises PayloadTooLarge, and InvalidInput for another key (invalid-name) or for a value that
+        would not read back as it is (invalid-value).
         """
         arguments.check_key(key)
         arguments.check_number("if_version", if_version)
@@ -220,10 +220,10 @@ class ConsensusGroup:
         """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
 
         timeout: in seconds. The command that starts the new member is logged meanwhile.
-        Raises InvalidInput (invalid-url), InvalidOption, and Refused if the store cannot make the
-        change now.
-        After OutcomeUnknown, repeat the call to finish it. Raises InvalidSetting
-        (no-consensus-store) without etcd.
+
+        Raises InvalidInput (invalid-url), InvalidOption, InvalidSetting (no-consensus-store)
+        without etcd, and Refused if the store cannot make the change now. After OutcomeUnknown,
+        repeat the call to finish it.
         """
         self._change_voters([address], [], timeout)
 
@@ -292,9 +292,9 @@ def connect_consensus(
         timeout: Seconds for which a request tries to reach the store.
 
     Raises:
-        InvalidInput: Code `invalid-url`. The address of etcd or COORDQ_URL is malformed.
-        InvalidInput: Code `invalid-name`. The namespace is not a valid name.
-        InvalidOption: Code `invalid-time`. The timeout is not a positive duration.
+        InvalidInput: The address of etcd or COORDQ_URL is malformed (`invalid-url`), or the
+            namespace is not a valid name (`invalid-name`).
+        InvalidOption: The timeout is not a positive duration (`invalid-time`).
 
     """
     redis = parse(namespace=namespace)

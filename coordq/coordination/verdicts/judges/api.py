@@ -34,8 +34,7 @@ class AsyncJudgesAPI:
 
     Arguments that the methods share:
 
-    key: the file with the operator's private key. Raises InvalidInput (invalid-signing-key) for
-    another.
+    key: the file with the operator's private key. Another raises InvalidInput.
     group: each group has its own list.
     file: where the list is. Default: COORDQ_JUDGES_FILE, and without that etcd.
 

@@ -365,8 +365,8 @@ class AsyncSessionsAPI(AsyncAPIBase):
         retention: seconds for which it is kept after it has closed.
         id: from coordq.new_id(). Opening the same id again has no effect.
 
-        Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name), InvalidOption,
-        InvalidInput (invalid-message).
+        Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name, invalid-message),
+        InvalidOption.
         """
         rules = arguments.rules(
             order=order,

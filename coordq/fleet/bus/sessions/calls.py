@@ -99,8 +99,7 @@ def update_participants(
     """Let an agent join (j) or leave (l), or invite it (i). Returns the number of the last turn.
 
     history: whether a new participant receives all earlier turns. The reply raises NotFound
-    (session-not-found), Refused (session-closed), AgentNotFound, Refused (session-full,
-    not-participant).
+    (session-not-found), Refused (session-closed, session-full, not-participant), AgentNotFound.
     """
 
     def read(reply: Any) -> int:
@@ -130,7 +129,7 @@ def append_turn(
     turn must have. answers: for a reply, the requester, the id of the request and
     `Reply.delivery`; nobody else receives the turn then.
     The reply raises NotFound (session-not-found), Refused (session-closed, not-participant,
-    not-your-turn), Conflict, Refused (session-full).
+    not-your-turn, session-full), Conflict.
     """
     recipients = f" {' '.join(to)} " if to else ""
     args = (session_id, nonce, speaker, recipients, expected_turn, message.id, *answers)

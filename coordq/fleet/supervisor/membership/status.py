@@ -159,7 +159,7 @@ def build_status(
     groups: tuple[dict[str, Any], ...] = (),
     reports: Mapping[str, dict[str, Any]] | None = None,
 ) -> FleetStatus:
-    """Build the status from what Redis holds. reports: by name, see `leader_reports`."""
+    """Build the status from what Redis holds. reports: by name, see `get_leader_reports`."""
     members = _members(data)
     workers = [_with_health(member, data, led=leadership.leader is not None) for member in members]
     reports_by_name = reports or {}

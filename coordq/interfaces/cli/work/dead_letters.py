@@ -1,4 +1,4 @@
-"""`coordq queue dead-letter`: tasks that failed for good."""
+"""`coordq queue dead-letter`: tasks that have used up their retries."""
 
 from __future__ import annotations
 

@@ -115,8 +115,7 @@ class ClaimedTask(APIBase):
 
         cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
 
-        Raises InvalidInput (invalid-value), PayloadTooLarge and InvalidInput (invalid-limit); the
-        claim is then still held.
+        Raises InvalidInput (invalid-value, invalid-limit), PayloadTooLarge. The claim stays held.
         """
         outcome = self._outcome("succeeded", dump_result(self.claim, result))
         self._end(outcome, cost, (TaskState.SUCCEEDED,))

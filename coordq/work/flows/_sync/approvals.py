@@ -1,5 +1,5 @@
 # Generated from ../approvals.py by scripts/generate_sync_client.py: do not edit.
-"""Approvals and signals for waiting tasks."""
+"""Approves or rejects what a task, or a step of a flow, waits for."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""`client.tasks`: enqueue tasks, wait for results, look at tasks and change them."""
+"""`client.tasks`: enqueue tasks, wait for their results, inspect and change them."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ class TasksAPI(APIBase):
         queries.check_task_id(task_id)
         return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
-    # -- look ----------------------------------------------------------------------------------
+    # -- inspect -------------------------------------------------------------------------------
 
     def get(self, task_id: str) -> Task:
         """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""

@@ -4,13 +4,11 @@
     indexes   each entry is compared with its task: leases, due times, dead letters, cancels
     counters  small queues are counted in one call, large ones in pages while nothing changes
 
-The leading supervisor runs the same operation slowly.
+It also finds tasks that wait for nothing, in two passes over the dependencies. The first finds
+suspects: waiting tasks without an unfinished predecessor. Only if there are any, a second pass
+collects all their predecessors, for the script `tasks/repair_inconsistency` to check in one step.
 
-Finds tasks that wait for nothing, in two passes over the dependencies of a shard.
-
-The first pass is part of the audit. It finds suspects: waiting tasks without an unfinished
-predecessor. There are hardly ever any; only then a second pass collects all predecessors of just
-these, for the Lua script `tasks/repair_inconsistency` to check in one step.
+The leading supervisor runs the same audit slowly.
 """
 
 from __future__ import annotations

@@ -5,12 +5,8 @@ counters are kept beside it. An audit reads all of them page by page while tasks
 may be older than another, and a difference is only a suspicion. `tasks/repair_inconsistency` checks
 each suspect again in one step, in which nothing else can change.
 
-`coordq.work.tasks.audit.api` does the reading.
-
-Finds waiting tasks that nothing will ever start, since no unfinished task is before them.
-
-Works on records and lists of edges that were read before. lua/lib/edge_rules.lua describes edges;
-`tasks/repair_inconsistency` checks each suspect again, as kind `orphan`.
+A waiting task that has no unfinished task before it will never start, and is a suspect of the kind
+`orphan`. lua/lib/edge_rules.lua describes the edges. `api.py` does the reading.
 """
 
 from __future__ import annotations

@@ -97,8 +97,7 @@ def send_signal(
     value: JSON that they receive. ttl: seconds (or a timedelta) during which tasks that wait later
         receive it too. nonce: the same for all pages and shards of one signal.
 
-    Raises InvalidInput (invalid-name), InvalidInput, PayloadTooLarge. The reply raises Conflict:
-    too many are kept.
+    Raises InvalidInput, PayloadTooLarge. The reply raises Conflict if too many are kept.
     """
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds):

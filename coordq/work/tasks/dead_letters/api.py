@@ -1,4 +1,4 @@
-"""`client.dead_letters`: tasks that failed for good."""
+"""`client.dead_letters`: tasks that have used up their retries."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -30,7 +30,7 @@ _log = logging.getLogger("coordq.flows")
 
 
 class AsyncDeadLettersAPI(AsyncAPIBase):
-    """The tasks of a namespace that failed for good. They stay until they are purged."""
+    """The dead letters of a namespace. They stay until they are purged."""
 
     async def list(
         self, *, queue: str = "", name: str = "", limit: int = 100
@@ -115,7 +115,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
 async def requeue_and_warn(
     engine: AsyncEngine, ids: Sequence[str], states: frozenset[TaskState]
 ) -> list[str]:
-    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on now."""
+    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
     answers = await engine.run(calls.requeue_with_flows(ids, states=states))
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same

@@ -1,10 +1,6 @@
 """Calls between shards: the bounds of a queue, outboxes, and permits for limited tasks.
 
-Lets all shards keep the bounds of a queue together. See lua/shards/backlog_share.lua.
-
-Calls that pass outbox entries from one shard to another. See lua/lib/outbox.lua.
-
-See lua/lib/shared_limits.lua.
+See lua/shards/backlog_share.lua, lua/lib/outbox.lua and lua/lib/shared_limits.lua.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`client.tenants`: how those for whom tasks are done share the queues."""
+"""`client.tenants`: tenants, and their shares of the queues."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

@@ -1,18 +1,13 @@
 """Turns targets (a file, a folder, a module, `place:object`) into agents.
 
-Targets are imported as `python -m` would: the current folder is importable, and a file has the name
-by which its application imports it (`loader.py`). Still, a user's `redis.py` is not what
-`import redis` finds, two folders may both have an `echo.py`, and `from ._shared import x` works.
+Targets are imported as `python -m` would: the current folder is importable, and a file gets the
+name by which its application imports it (`myapp/tasks.py` is `myapp.tasks`), so that it runs once.
+A file without such a name, or whose name belongs to a library, is imported from a *private package*
+that is named after its folder. So a user's `redis.py` is not what `import redis` finds, two folders
+may both have an `echo.py`, and `from ._shared import x` works.
 
-What cannot be loaded raises an InvalidInput (invalid-agent) that names file, line and cause, and
-leaves nothing
-behind: no module, no agent, no entry on `sys.path`.
-
-Decides under which name a worker's file is imported, and what that needs on `sys.path`.
-
-A file gets the name by which its application imports it (`myapp/tasks.py` is `myapp.tasks`), so
-that it runs once. A file without such a name, or whose name belongs to a library, is imported from
-a *private package* that is named after its folder.
+What cannot be loaded raises InvalidInput (invalid-agent), which names file, line and cause. It
+leaves nothing behind: no module, no agent, no entry on `sys.path`.
 """
 
 from __future__ import annotations

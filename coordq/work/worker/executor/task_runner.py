@@ -2,14 +2,6 @@
 
 Every claim ends with an outcome that is sent to Redis, also one that was lost or cut off: it is
 released. If another worker has the task by now, Redis refuses the release and records that.
-
-Limits how many handlers start in one iteration of the event loop.
-
-A child may receive a hundred tasks at once. If all started at once, handlers that compute would
-block the loop for a hundred times their duration: the first outcome would not be committed before
-the last handler had run, and a crash would lose them all. So handlers start in slices, and between
-these the loop talks to Redis. A slice halves when it takes too long, and doubles when it is short:
-handlers that compute start one at a time, handlers that wait all at once.
 """
 
 from __future__ import annotations
@@ -277,7 +269,14 @@ MOST: Final = 1024
 
 
 class StartPacer:
-    """Calls functions in order, a slice in each iteration of the event loop."""
+    """Limits how many handlers start in one iteration of the event loop.
+
+    A child may receive a hundred tasks at once. If all started at once, handlers that compute would
+    block the loop for a hundred times their duration: the first outcome would not be committed
+    before the last handler had run, and a crash would lose them all. So handlers start in slices,
+    and between these the loop talks to Redis. A slice halves when it takes too long, and doubles
+    when it is short: handlers that compute start one at a time, handlers that wait all at once.
+    """
 
     def __init__(self) -> None:
         self._queue: deque[Callable[[], None]] = deque()

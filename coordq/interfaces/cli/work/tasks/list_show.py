@@ -1,4 +1,4 @@
-"""`coordq list`, `show`, `result`, `why` and `logs`."""
+"""`coordq list`, `show`, `result`, `why` and `task logs`."""
 
 from __future__ import annotations
 

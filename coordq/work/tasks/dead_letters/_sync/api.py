@@ -1,5 +1,5 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""`client.dead_letters`: tasks that failed for good."""
+"""`client.dead_letters`: tasks that have used up their retries."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _log = logging.getLogger("coordq.flows")
 
 
 class DeadLettersAPI(APIBase):
-    """The tasks of a namespace that failed for good. They stay until they are purged."""
+    """The dead letters of a namespace. They stay until they are purged."""
 
     def list(self, *, queue: str = "", name: str = "", limit: int = 100) -> builtins.list[Task]:
         """Returns dead letters, newest first, optionally of one queue or task name."""
@@ -104,7 +104,7 @@ class DeadLettersAPI(APIBase):
 
 
 def requeue_and_warn(engine: Engine, ids: Sequence[str], states: frozenset[TaskState]) -> list[str]:
-    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on now."""
+    """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
     answers = engine.run(calls.requeue_with_flows(ids, states=states))
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same

@@ -1,5 +1,5 @@
 # Generated from ../api.py by scripts/generate_sync_client.py: do not edit.
-"""`client.tenants`: how those for whom tasks are done share the queues."""
+"""`client.tenants`: tenants, and their shares of the queues."""
 
 from __future__ import annotations
 
