@@ -6,6 +6,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 LISTED_MAX = 5
+_WORD_MAX: Final = 200
+"""Characters that are compared; the time for that grows faster than their square."""
 
 
 def pluralize(amount: int, noun: str) -> str:
@@ -29,10 +31,6 @@ def join_names(names: Sequence[str], limit: int = LISTED_MAX) -> str:
 def one_line(text: str, limit: int = 500) -> str:
     """`text` without line breaks and repeated spaces, cut to `limit` characters."""
     return " ".join(text.split())[:limit]
-
-
-_WORD_MAX: Final = 200
-"""Characters that are compared; the time for that grows faster than their square."""
 
 
 def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.coordination.consensus.fleet_store import FleetStore
     from coordq.fleet.agents.track_record_cache import TrackRecordCache
+
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""
 

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.api import AsyncMemoryAPI
     from coordq.coordination.memory.model import MemoryEntry
     from coordq.work.claims.model import HeldClaim
+
 COUNTED_MS: Final = 600_000
 """For so long Redis knows that a run was added to its agent's totals."""
 _BACK_IN_QUEUE: Final = (TaskState.READY, TaskState.SCHEDULED)

@@ -5,9 +5,10 @@ fleet may have no worker or supervisor, so a claimant also does what tasks need 
 back expired claims, promotes what is due, and runs the built-in steps of flows.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 import math
 import random
 import re

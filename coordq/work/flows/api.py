@@ -1,8 +1,9 @@
 """`client.flows`: run graphs of tasks that depend on each other."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 import builtins
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import replace
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
     from coordq.work.flows.status.progress import FlowProgress
+
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
 

@@ -1,8 +1,9 @@
 """Reads or deletes one flow, and reads its progress, for `client.flows`, plans and the leader."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from dataclasses import replace
 
 from coordq.base import clock

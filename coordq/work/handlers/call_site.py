@@ -41,6 +41,13 @@ _NO_NEXT: Final = (
 )
 _ACCESS: Final = re.compile("(LOAD|STORE)_(?:FAST|DEREF)")
 _WRAPPER: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
+SHAPE: Final = {"total": int, "sites": {str: int}, "functions": {str: str}, "contents": {str: int}}
+"""A stored counter: the number of calls; by call site the number of its first call, or IN_LOOP; the
+code of these sites; and by digest the number of the first spawn of a site after each checkpoint."""
+IN_LOOP: Final = 0
+CONTENTS_KEPT: Final = 50
+"""So many of the first digests are stored, and so many of the last."""
+_NEW: Final[Mapping[str, Any]] = {"total": 0, "sites": {}, "functions": {}, "contents": {}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,15 +169,6 @@ def _reachable(edges: list[tuple[int, int]], start: int) -> set[int]:
         found |= new
         pending += new
     return found
-
-
-SHAPE: Final = {"total": int, "sites": {str: int}, "functions": {str: str}, "contents": {str: int}}
-"""A stored counter: the number of calls; by call site the number of its first call, or IN_LOOP; the
-code of these sites; and by digest the number of the first spawn of a site after each checkpoint."""
-IN_LOOP: Final = 0
-CONTENTS_KEPT: Final = 50
-"""So many of the first digests are stored, and so many of the last."""
-_NEW: Final[Mapping[str, Any]] = {"total": 0, "sites": {}, "functions": {}, "contents": {}}
 
 
 class CallCounter:

@@ -55,6 +55,11 @@ COUNTERS: Final = frozenset(
     ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")
 )
 """Fields that Redis may learn a few seconds late. A change of any other makes a beat full."""
+CHECK_EVERY: Final = 3
+"""Every so many beats one checks. With one more beat in between, a lease that was just extended at
+the last check could be about to expire, without anybody knowing that claims must be taken back."""
+SLACK_BEATS: Final = 0.25
+"""If the time of Redis is known less exactly, or a beat is later, the next beat is full."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -313,13 +318,6 @@ def _stop_handlers(claims: Claims, reply: HeartbeatReply) -> None:
         for member in members:
             child, claim = by_member[member]
             child.cancel(claim, reason)
-
-
-CHECK_EVERY: Final = 3
-"""Every so many beats one checks. With one more beat in between, a lease that was just extended at
-the last check could be about to expire, without anybody knowing that claims must be taken back."""
-SLACK_BEATS: Final = 0.25
-"""If the time of Redis is known less exactly, or a beat is later, the next beat is full."""
 
 
 class BeatKind(Enum):

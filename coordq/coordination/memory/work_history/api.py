@@ -52,12 +52,12 @@ if TYPE_CHECKING:
 
 _LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_consensus")
 _CANDIDATES: Final = 50
-
-_log = logging.getLogger("coordq")
 RUNNING_MAX: Final = 10_000
 """How many running tasks are read to find those of one agent."""
 ENDED_MAX: Final = 200
 """How many of the tasks that ended last are read, for each shard and state."""
+
+_log = logging.getLogger("coordq")
 
 
 class AsyncMemoryAtWork(AsyncAPIBase):

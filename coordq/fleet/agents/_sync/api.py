@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.coordination.consensus._sync.fleet_store import FleetStore
     from coordq.fleet.agents._sync.track_record_cache import TrackRecordCache
+
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""
 

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
     from coordq.work.flows.status.progress import FlowProgress
+
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
 

@@ -11,9 +11,10 @@ collects all their predecessors, for the script `tasks/repair_inconsistency` to 
 The leading supervisor runs the same audit slowly.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 

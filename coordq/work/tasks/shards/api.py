@@ -1,8 +1,9 @@
 """Operations across shards: enqueueing beyond the share of a shard, and flushing outboxes."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -27,7 +28,6 @@ from coordq.work.tasks.shards.calls import (
 CHECK_S: Final = 0.1
 """How often a waiting producer looks at the other shards, which cannot wake it."""
 RETRY_S: Final = 0.01
-
 HOPS_MAX: Final = 4
 PAGE: Final = 50
 """As in shards/read_outbox."""

@@ -6,16 +6,13 @@ See lua/shards/backlog_share.lua, lua/lib/outbox.lua and lua/lib/shared_limits.l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from coordq.engine.call import Argument, Call
 from coordq.errors import QueueFull
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, read_claim_result
-from coordq.work.tasks.calls.enqueue import queue_full_error
-
-if TYPE_CHECKING:
-    from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.calls.enqueue import TaskRequest, queue_full_error
 
 
 class Backlog(NamedTuple):

@@ -33,7 +33,7 @@ from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
     from types import ModuleType
 
     from coordq.work.handlers.handler import Handler
@@ -41,6 +41,11 @@ if TYPE_CHECKING:
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
 """Limits of files that `watched` returns and folders that it reads: a target may be `/`."""
+APP: Final = "_coordq_app_"
+"""The prefix of the names of private packages; a digest of the folder's path follows."""
+
+_PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
+_RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,13 +436,6 @@ def _is_source(folder: str, name: str) -> bool:
     if name in {"__pycache__", "node_modules"} or name.startswith("."):
         return False
     return not Path(folder, name, "pyvenv.cfg").exists()
-
-
-APP: Final = "_coordq_app_"
-"""The prefix of the names of private packages; a digest of the folder's path follows."""
-
-_PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
-_RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
 
 
 def import_root(folder: Path) -> Path | None:

@@ -31,6 +31,10 @@ INPUTS_RETRY_S: Final = 5.0
 """For how long a task is put off whose inputs cannot be loaded."""
 KILL_GRACE_S: Final = 2.0
 """How long past its timeout a handler may block the loop before the parent kills the child."""
+SLICE_S: Final = 0.004
+SLICE_FIRST: Final = 8
+SLICE_MAX: Final = 1024
+"""How long a slice of `StartPacer` may take, and how many handlers it has at first and at most."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -263,11 +267,6 @@ class TaskRunner:
         return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
 
 
-SLICE_S: Final = 0.004
-FIRST: Final = 8
-MOST: Final = 1024
-
-
 class StartPacer:
     """Limits how many handlers start in one iteration of the event loop.
 
@@ -280,7 +279,7 @@ class StartPacer:
 
     def __init__(self) -> None:
         self._queue: deque[Callable[[], None]] = deque()
-        self._slice = FIRST
+        self._slice = SLICE_FIRST
         self._began = 0.0
         self._scheduled = False
 
@@ -307,4 +306,4 @@ class StartPacer:
         if took_s > SLICE_S:
             self._slice = max(1, self._slice // 2)
         elif took_s < SLICE_S / 4:
-            self._slice = min(MOST, self._slice * 2)
+            self._slice = min(SLICE_MAX, self._slice * 2)

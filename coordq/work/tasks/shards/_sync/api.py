@@ -27,7 +27,6 @@ from coordq.work.tasks.shards.calls import (
 CHECK_S: Final = 0.1
 """How often a waiting producer looks at the other shards, which cannot wake it."""
 RETRY_S: Final = 0.01
-
 HOPS_MAX: Final = 4
 PAGE: Final = 50
 """As in shards/read_outbox."""
