@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
 from coordq.base import features, settings
@@ -45,29 +45,9 @@ def connect(
 class PendingConnection:
     """What `connect_async` returns: await it, or use it with `async with`."""
 
-    def __init__(
-        self,
-        url: str | None,
-        namespace: str | None,
-        redis_timeout: float | None,
-        consensus: str | None,
-        gossip: str | None,
-    ) -> None:
-        self._url, self._namespace, self._redis_timeout = url, namespace, redis_timeout
-        self._consensus, self._gossip = consensus, gossip
+    def __init__(self, open_client: Callable[[], Coroutine[Any, Any, AsyncClient]]) -> None:
+        self._open = open_client
         self._client: AsyncClient | None = None
-
-    async def _open(self) -> AsyncClient:
-        from coordq.client import AsyncClient
-        from coordq.engine.async_engine import open_async_engine
-
-        return AsyncClient(
-            await open_async_engine(
-                self._url, namespace=self._namespace, redis_timeout_s=self._redis_timeout
-            ),
-            consensus=self._consensus,
-            gossip=self._gossip,
-        )
 
     def __await__(self) -> Generator[Any, None, AsyncClient]:
         return self._open().__await__()
@@ -93,7 +73,16 @@ def connect_async(
 
     Arguments and errors are those of `coordq.connect`.
     """
-    return PendingConnection(url, namespace, redis_timeout, _consensus_url(consensus), gossip)
+    consensus = _consensus_url(consensus)
+
+    async def open_client() -> AsyncClient:
+        from coordq.client import AsyncClient
+        from coordq.engine.async_engine import open_async_engine
+
+        engine = await open_async_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
+        return AsyncClient(engine, consensus=consensus, gossip=gossip)
+
+    return PendingConnection(open_client)
 
 
 def _consensus_url(url: str | None) -> str | None:

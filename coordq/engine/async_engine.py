@@ -139,7 +139,7 @@ class AsyncEngine:
         self.shards = 1
         self.redis_timeout_s = redis_timeout_s
         self._name = name
-        self._encoder = CommandEncoder(address.namespace)
+        self.encoder = CommandEncoder(address.namespace)
         self._locator: ServerLocator | None = None
         self._pools = LoopLocal(_ConnectionPool)
         self._outdated: set[int] = set()
@@ -272,11 +272,6 @@ class AsyncEngine:
             replaced = locator.replaced(connection.endpoint)
         if replaced:
             raise ConnectionError(REPLACED)
-
-    @property
-    def encoder(self) -> CommandEncoder:
-        """Encodes the calls of this namespace."""
-        return self._encoder
 
     async def greet(self) -> None:
         """Check the server, and read the layout of the namespace."""

@@ -11,6 +11,7 @@ import pytest
 
 from coordq import Client
 from coordq.base.durations import format_duration
+from coordq.base.terminal import printable
 from coordq.engine import keys
 from coordq.interfaces.cli.views.live import sparkline
 from coordq.interfaces.cli.views.table import fitting_columns
@@ -20,7 +21,7 @@ from coordq.interfaces.cli.views.tasks import (
     WORKER_COLUMNS,
     worker_rows,
 )
-from coordq.interfaces.cli.views.text_format import format_size, json_text, printable
+from coordq.interfaces.cli.views.text_format import format_size, json_text
 from coordq.interfaces.cli.work.tasks.list_show import new_lines
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat

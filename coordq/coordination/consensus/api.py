@@ -15,7 +15,6 @@ from coordq.base import clock
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus import arguments
-from coordq.coordination.consensus.arguments import deadline_after
 from coordq.coordination.consensus.election import Election, LeaderInfo, LeaderLease
 from coordq.coordination.consensus.log.api import AsyncConsensusLog
 from coordq.coordination.consensus.model import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
@@ -343,7 +342,7 @@ class AsyncLeaderTerm:
 
     async def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Waits for the end of the term; returns False if it is valid after `timeout` seconds."""
-        deadline = deadline_after(timeout)
+        deadline = arguments.deadline_after(timeout)
         while (left_s := min(self.remaining, deadline - clock.monotonic())) > 0:
             await sleep(min(left_s, CHECK_EVERY_S))
         return not self.is_valid

@@ -455,8 +455,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
 
     async def scopes(self) -> dict[str, int]:
         """Returns the scopes of this namespace that have entries, and how many."""
-        counts = await self._count_by(self._memory_namespace)
-        return counts["scope"]
+        return (await self._count_by(self._memory_namespace))["scope"]
 
     async def close(self) -> None:
         """Frees the index. The client does this when it closes."""

@@ -149,8 +149,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
                 code="breaker-not-found",
                 subject=subject,
             )
-        seen: BreakerView = view
-        return seen
+        return view
 
     async def states(self, *subjects: str) -> dict[str, str]:
         """Returns the state of each subject: closed, open, or half-open when a call may be tried.
@@ -175,8 +174,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
                 calls.set_thresholds(subject, None if given is None else make_thresholds(**given))
             )
         (view,) = await self._engine.run(calls.get_breakers(subject))
-        seen: BreakerView = view
-        return seen
+        return view
 
     async def unset(self, subject: str) -> BreakerView:
         """Gives a breaker the default thresholds again."""
@@ -193,8 +191,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         with cache_invalidation.BREAKERS.changing():
             await self._engine.run(calls.override(subject, what, by=by, reason=reason))
         (view,) = await self._engine.run(calls.get_breakers(subject))
-        seen: BreakerView = view
-        return seen
+        return view
 
     async def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker until `reset`, however many calls fail."""

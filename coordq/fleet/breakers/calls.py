@@ -13,7 +13,6 @@ from coordq.engine.call import Call
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.fleet.breakers.model import Thresholds, check_subject, read_thresholds
 
-STATES: Final = ("closed", "open", "half-open")
 OVERRIDES: Final = ("open", "closed", "reset")
 PROBE_TIMEOUT_MS: Final = 60_000
 """A probe without a result is given up after this time, and another call may be tried."""

@@ -50,9 +50,7 @@ async def delete_group(engine: AsyncEngine, name: str) -> None:
             swept = await engine.run(cleanup(shard, cursor))
             cursor, pages = swept.cursor, pages + 1
     if not known:
-        raise NotFound(
-            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
-        )
+        raise _unknown(name)
 
 
 async def groups(
@@ -74,10 +72,14 @@ async def group(engine: AsyncEngine, name: str, *, first_shard_only: bool = Fals
     """Reads one consumer group. Raises NotFound (group-not-found)."""
     found = await groups(engine, check_group(name), first_shard_only=first_shard_only)
     if not found:
-        raise NotFound(
-            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
-        )
+        raise _unknown(name)
     return found[0]
+
+
+def _unknown(name: str) -> NotFound:
+    return NotFound(
+        f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
+    )
 
 
 async def publish_messages(
@@ -143,10 +145,9 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
     if (claim := current_message_claim()) is None:
         return False
     try:
-        found = await engine.run(find_channel_cycle(claim.message.channel, channel))
+        return await engine.run(find_channel_cycle(claim.message.channel, channel))
     except (Refused, RedisUnreachable):
         return False  # there may be room all the same
-    return found
 
 
 async def _wait_for_room(

@@ -11,11 +11,11 @@ from coordq.base import features
 from coordq.base.durations import format_duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
-from coordq.base.wording import join_names
+from coordq.base.wording import join_names, pluralize
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidOption, NotFound, Refused
-from coordq.fleet.supervisor import fleet_settings, spawner_registry
+from coordq.fleet.supervisor import fleet_settings
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
 from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
 from coordq.fleet.supervisor.membership import member_list, status
@@ -53,7 +53,7 @@ class AsyncFleetAPI(AsyncAPIBase):
         view = await self._engine.run(status.get_members())
         leadership = await self._engine.run(get_leader())
         reports = await self._engine.run(get_leader_reports("fleet", "rates"))
-        groups = await self._engine.run(spawner_registry.list_spawners())
+        groups = await self._engine.run(list_spawners())
         binding = await self._engine.run(get_binding())
         found = status.build_status(view, leadership, groups=tuple(groups), reports=reports)
         return replace(found, consensus=binding.url or None)
@@ -98,14 +98,8 @@ class AsyncFleetAPI(AsyncAPIBase):
                     worker=worker,
                 )
         given_back = await self._release_claims(worker)
-        claims = "1 claim" if given_back == 1 else f"{given_back} claims"
-        await self._engine.run(
-            add_leader_events(
-                0,
-                None,
-                [("worker-forgotten", worker, f"by {by}, who declared it dead; {claims} released")],
-            )
-        )
+        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
+        await self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
         return given_back
 
     async def _release_claims(self, worker: str) -> int:

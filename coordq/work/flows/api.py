@@ -27,11 +27,12 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.flows import calls
-from coordq.work.flows.lookup import delete_flow, get_flow_view
+from coordq.work.flows.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import CALLBACKS_MAX, Edge, FlowPlan
 from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_steps
+from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls import queries
@@ -44,7 +45,6 @@ from coordq.work.tasks.shards.placement import shard_of_flow
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
-    from coordq.work.flows.status.progress import FlowProgress
 
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
@@ -214,8 +214,6 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
         Raises FlowNotFound.
         """
-        from coordq.work.flows.lookup import read_flow_progress
-
         view = await self.get(flow_id)
         return await read_flow_progress(self._engine, view)
 
@@ -330,12 +328,10 @@ def _member(view: FlowView, which: str) -> str:
     )
 
 
-class AsyncFlowPoller(AsyncProgressPoller["FlowProgress"]):
+class AsyncFlowPoller(AsyncProgressPoller[FlowProgress]):
     """Follows flows."""
 
     async def _snapshots(self, ids: Sequence[str]) -> dict[str, FlowProgress | CoordqError]:
-        from coordq.work.flows.lookup import read_flow_progress
-
         found: dict[str, FlowProgress | CoordqError] = {}
         for one in ids:
             try:

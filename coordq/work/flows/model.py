@@ -24,8 +24,6 @@ OUTCOMES: Final = ("success", "failure", "always")
 """The outcomes of a parent with which an edge is met."""
 POLICIES: Final = ("fail", "skip", "continue", "ignore")
 """What happens to the child of a parent that failed, see `Edge.policy`."""
-KINDS: Final = ("task", "approval", "signal", "timer")
-"""What a step waits for after its parents: a worker, an approval, a signal or a time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from coordq.work.schedules import calls, occurrences, operations
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule
-from coordq.work.schedules.operations import get, read_existing, with_warnings
+from coordq.work.schedules.operations import read_existing, with_warnings
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.shards.api import find_room
@@ -91,7 +91,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
 
         Raises NotFound (schedule-not-found), UnrecognizedData.
         """
-        return await get(self._engine, name)
+        return await operations.get(self._engine, name)
 
     async def pause(self, name: str) -> ScheduleView:
         """Enqueues nothing until the schedule is resumed. Raises NotFound (schedule-not-found)."""
@@ -111,7 +111,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
                 change_call(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
             )
             if done is not None:
-                return await get(self._engine, name)
+                return await operations.get(self._engine, name)
 
     async def resume(self, name: str) -> ScheduleView:
         """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""

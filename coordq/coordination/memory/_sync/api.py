@@ -451,8 +451,7 @@ class MemoryAPI(MemoryAtWork):
 
     def scopes(self) -> dict[str, int]:
         """Returns the scopes of this namespace that have entries, and how many."""
-        counts = self._count_by(self._memory_namespace)
-        return counts["scope"]
+        return (self._count_by(self._memory_namespace))["scope"]
 
     def close(self) -> None:
         """Frees the index. The client does this when it closes."""

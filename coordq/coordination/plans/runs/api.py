@@ -40,9 +40,8 @@ from coordq.errors import (
     UnrecognizedData,
     is_error,
 )
-from coordq.work.flows import lookup
 from coordq.work.flows.api import AsyncFlowHandle
-from coordq.work.flows.lookup import read_flow_progress
+from coordq.work.flows.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks.api import AsyncTaskHandle
 from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
@@ -258,7 +257,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
                 found[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                view = await lookup.get_flow_view(self._engine, run.id, steps=True)
+                view = await get_flow_view(self._engine, run.id, steps=True)
                 flow = await read_flow_progress(self._engine, view)
                 found[key] = with_flow(expected, flow.forecast)
         return found

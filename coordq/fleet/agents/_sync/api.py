@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
+from coordq.base.wording import pluralize
 from coordq.engine import agent_keys, keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
@@ -356,7 +357,7 @@ def _refusal(name: str, done: UpdateResult, expected_version: int | None) -> Exc
                 version=done.number,
             )
         case "hosted":
-            workers = "1 worker" if done.number == 1 else f"{done.number} workers"
+            workers = pluralize(done.number, "worker")
             return Refused(f"Agent {name!r} is hosted and managed by {workers}.", name=name)
         case "full":
             return Refused(

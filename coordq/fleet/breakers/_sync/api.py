@@ -148,8 +148,7 @@ class BreakersAPI(APIBase):
                 code="breaker-not-found",
                 subject=subject,
             )
-        seen: BreakerView = view
-        return seen
+        return view
 
     def states(self, *subjects: str) -> dict[str, str]:
         """Returns the state of each subject: closed, open, or half-open when a call may be tried.
@@ -174,8 +173,7 @@ class BreakersAPI(APIBase):
                 calls.set_thresholds(subject, None if given is None else make_thresholds(**given))
             )
         (view,) = self._engine.run(calls.get_breakers(subject))
-        seen: BreakerView = view
-        return seen
+        return view
 
     def unset(self, subject: str) -> BreakerView:
         """Gives a breaker the default thresholds again."""
@@ -192,8 +190,7 @@ class BreakersAPI(APIBase):
         with cache_invalidation.BREAKERS.changing():
             self._engine.run(calls.override(subject, what, by=by, reason=reason))
         (view,) = self._engine.run(calls.get_breakers(subject))
-        seen: BreakerView = view
-        return seen
+        return view
 
     def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker until `reset`, however many calls fail."""

@@ -49,9 +49,7 @@ def delete_group(engine: Engine, name: str) -> None:
             swept = engine.run(cleanup(shard, cursor))
             cursor, pages = swept.cursor, pages + 1
     if not known:
-        raise NotFound(
-            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
-        )
+        raise _unknown(name)
 
 
 def groups(engine: Engine, name: str = "", *, first_shard_only: bool = False) -> list[GroupView]:
@@ -71,10 +69,14 @@ def group(engine: Engine, name: str, *, first_shard_only: bool = False) -> Group
     """Reads one consumer group. Raises NotFound (group-not-found)."""
     found = groups(engine, check_group(name), first_shard_only=first_shard_only)
     if not found:
-        raise NotFound(
-            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
-        )
+        raise _unknown(name)
     return found[0]
+
+
+def _unknown(name: str) -> NotFound:
+    return NotFound(
+        f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
+    )
 
 
 def publish_messages(
@@ -140,10 +142,9 @@ def _waits_in_cycle(engine: Engine, channel: str) -> bool:
     if (claim := current_message_claim()) is None:
         return False
     try:
-        found = engine.run(find_channel_cycle(claim.message.channel, channel))
+        return engine.run(find_channel_cycle(claim.message.channel, channel))
     except (Refused, RedisUnreachable):
         return False  # there may be room all the same
-    return found
 
 
 def _wait_for_room(engine: Engine, shard: int, message: OutgoingMessage, left_s: float) -> Any:

@@ -23,8 +23,6 @@ UNKNOWN: Final = -1
 ONCE: Final = "!"
 """Prefix of a nonce that Redis remembers for five minutes, for messages with `once=True`."""
 
-KINDS: Final = ("part", "last", "error")
-
 
 class PublishReply(NamedTuple):
     """The result for one message."""

@@ -60,6 +60,5 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
         done = 0
         for shard, entries in calls.by_shard(ids, self._shards).items():
             for page in chunks(entries):
-                amount = await self._engine.run(make(shard, page))
-                done += amount
+                done += await self._engine.run(make(shard, page))
         return done

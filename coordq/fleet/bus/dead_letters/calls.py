@@ -15,8 +15,6 @@ from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
 PAGE_MAX: Final = 500
-KEPT: Final = 10_000
-"""Dead letters that a shard keeps; older ones are deleted."""
 _ID: Final = re.compile(r"([0-9]{1,4})/([0-9]{1,19}-[0-9]{1,19})\Z")
 
 

@@ -22,14 +22,13 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call
 from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
 from coordq.fleet.bus import keys as bus_keys
-from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.calls.question_cycle import turn_resource
 from coordq.fleet.bus.channel import mailbox
 from coordq.fleet.bus.cycle_detector import CycleDetector
-from coordq.fleet.bus.model import encode_message
+from coordq.fleet.bus.model import dump, encode_message
 from coordq.fleet.bus.operations import add_group, publish_messages
 from coordq.fleet.bus.request_reply import ReplyCollector
 from coordq.fleet.bus.sessions import arguments, calls
@@ -212,7 +211,7 @@ class AsyncSession(AsyncAPIBase):
                     id=self.id,
                 )
             try:
-                sent = await self._say(
+                return await self._say(
                     body,
                     kind=kind,
                     expected_turn=view.last_turn,
@@ -221,7 +220,6 @@ class AsyncSession(AsyncAPIBase):
                 )
             except Conflict:
                 continue  # another turn came first: check again
-            return sent
 
     async def accept(self, offer: int, /, note: Any = None) -> SentTurn:
         """Accepts an offer. Only one of several decisions counts; the others get Conflict."""
@@ -382,7 +380,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
         listed = parse_participants(participants)
         if speaker.name and speaker.name not in dict(listed):
             listed.insert(0, (speaker.name, ""))
-        text = bodies.dump(about)
+        text = dump(about)
         if speaker.name:
             await add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
         await _open_or_join(
@@ -457,13 +455,9 @@ async def _open_or_join(engine: AsyncEngine, call: Call[T]) -> T:
     more = True
     while True:
         try:
-            result = await engine.run(call)
+            return await engine.run(call)
         except Refused as error:
-            if not is_error(error, "session-full"):
+            if not (more and is_error(error, "session-full") and "name" in error.facts):
                 raise
-            if not more or "name" not in error.facts:
-                raise
-        else:
-            return result
         page = await engine.run(calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
         more = page.more or page.closed > 0

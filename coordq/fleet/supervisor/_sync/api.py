@@ -10,11 +10,10 @@ from coordq.base import features
 from coordq.base.durations import format_duration
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
-from coordq.base.wording import join_names
+from coordq.base.wording import join_names, pluralize
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, NotFound, Refused
-from coordq.fleet.supervisor import spawner_registry
 from coordq.fleet.supervisor._sync import fleet_settings
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
 from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
@@ -53,7 +52,7 @@ class FleetAPI(APIBase):
         view = self._engine.run(status.get_members())
         leadership = self._engine.run(get_leader())
         reports = self._engine.run(get_leader_reports("fleet", "rates"))
-        groups = self._engine.run(spawner_registry.list_spawners())
+        groups = self._engine.run(list_spawners())
         binding = self._engine.run(get_binding())
         found = status.build_status(view, leadership, groups=tuple(groups), reports=reports)
         return replace(found, consensus=binding.url or None)
@@ -96,14 +95,8 @@ class FleetAPI(APIBase):
                     worker=worker,
                 )
         given_back = self._release_claims(worker)
-        claims = "1 claim" if given_back == 1 else f"{given_back} claims"
-        self._engine.run(
-            add_leader_events(
-                0,
-                None,
-                [("worker-forgotten", worker, f"by {by}, who declared it dead; {claims} released")],
-            )
-        )
+        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
+        self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
         return given_back
 
     def _release_claims(self, worker: str) -> int:

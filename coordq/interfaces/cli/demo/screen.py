@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.views.table import Column, on_terminal, print_table, print_text
-from coordq.interfaces.cli.views.text_format import printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress

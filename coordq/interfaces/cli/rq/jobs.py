@@ -8,10 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from coordq.base import features
+from coordq.base.terminal import printable
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_block, print_fields, print_json
-from coordq.interfaces.cli.views.text_format import format_time, one_line, printable
+from coordq.interfaces.cli.views.text_format import format_time, one_line
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

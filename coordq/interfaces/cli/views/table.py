@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.terminal import Line, write_lines
-from coordq.interfaces.cli.views.text_format import json_text, printable
+from coordq.base.terminal import Line, printable, write_lines
+from coordq.interfaces.cli.views.text_format import json_text
 
 GAP: Final = 2
 TRUNCATED_WIDTH_MIN: Final = 12

@@ -9,8 +9,7 @@ from typing import Any, Final
 from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import plain
-from coordq.base.terminal import printable as printable  # noqa: PLC0414 - views import it from here
-from coordq.base.terminal import printable_json
+from coordq.base.terminal import printable, printable_json
 
 _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 _KIBI: Final = 1024

@@ -21,6 +21,7 @@ import click
 
 from coordq.base import settings
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.terminal import printable
 from coordq.errors import CoordqError, InvalidInput
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
@@ -29,7 +30,6 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import QUEUES
 from coordq.interfaces.cli.shared_options import worker_targets
 from coordq.interfaces.cli.views.table import on_terminal, print_text
-from coordq.interfaces.cli.views.text_format import printable
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -26,11 +26,12 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.flows import calls
-from coordq.work.flows._sync.lookup import delete_flow, get_flow_view
+from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import CALLBACKS_MAX, Edge, FlowPlan
 from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_steps
+from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls import queries
@@ -43,7 +44,6 @@ from coordq.work.tasks.shards.placement import shard_of_flow
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
-    from coordq.work.flows.status.progress import FlowProgress
 
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
@@ -211,8 +211,6 @@ class FlowsAPI(APIBase):
 
         Raises FlowNotFound.
         """
-        from coordq.work.flows._sync.lookup import read_flow_progress
-
         view = self.get(flow_id)
         return read_flow_progress(self._engine, view)
 
@@ -327,12 +325,10 @@ def _member(view: FlowView, which: str) -> str:
     )
 
 
-class FlowPoller(ProgressPoller["FlowProgress"]):
+class FlowPoller(ProgressPoller[FlowProgress]):
     """Follows flows."""
 
     def _snapshots(self, ids: Sequence[str]) -> dict[str, FlowProgress | CoordqError]:
-        from coordq.work.flows._sync.lookup import read_flow_progress
-
         found: dict[str, FlowProgress | CoordqError] = {}
         for one in ids:
             try:

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 FOLD_MIN: Final = 6
 """At least this many similar tasks become one node."""
-SKIPPED: Final = "skipped"
 
 SIGNS: Final[Mapping[str, str]] = {
     "": "",

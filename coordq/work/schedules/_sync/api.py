@@ -17,7 +17,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import QueueFull
 from coordq.work.schedules import calls, occurrences
 from coordq.work.schedules._sync import operations
-from coordq.work.schedules._sync.operations import get, read_existing, with_warnings
+from coordq.work.schedules._sync.operations import read_existing, with_warnings
 from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule
@@ -91,7 +91,7 @@ class SchedulesAPI(APIBase):
 
         Raises NotFound (schedule-not-found), UnrecognizedData.
         """
-        return get(self._engine, name)
+        return operations.get(self._engine, name)
 
     def pause(self, name: str) -> ScheduleView:
         """Enqueues nothing until the schedule is resumed. Raises NotFound (schedule-not-found)."""
@@ -111,7 +111,7 @@ class SchedulesAPI(APIBase):
                 change_call(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
             )
             if done is not None:
-                return get(self._engine, name)
+                return operations.get(self._engine, name)
 
     def resume(self, name: str) -> ScheduleView:
         """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""

@@ -18,7 +18,7 @@ from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.shards._sync import api
+from coordq.work.tasks.shards._sync.api import enqueue_one
 
 MakeCall = Callable[..., Call[EnqueueResult]]
 """Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
@@ -42,7 +42,7 @@ def wait_for_room(
 ) -> EnqueueResult:
     """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
     if engine.shards > 1:
-        return api.enqueue_one(engine, request, make_call)
+        return enqueue_one(engine, request, make_call)
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)
     space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)

@@ -9,7 +9,7 @@ import builtins
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound
-from coordq.work.tasks.queues import calls as queue_calls
+from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue
 
 
@@ -27,7 +27,7 @@ class AsyncQueuesAPI(AsyncAPIBase):
             if queue.name == name:
                 return queue
         for shard in range(self._shards):  # it may have been skipped: then this raises the reason
-            await self._engine.run(queue_calls.get_namespace_stats(shard))
+            await self._engine.run(calls.get_namespace_stats(shard))
         names = ", ".join(queue.name for queue in stats.queues) or "none yet"
         raise NotFound(
             f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
@@ -43,11 +43,8 @@ class AsyncQueuesAPI(AsyncAPIBase):
         Raises InvalidOption, InvalidInput (invalid-name).
         """
         shards = self._shards
-        calls = [
-            queue_calls.set_queue_options(at, name, shards=shards, **options)
-            for at in range(shards)
-        ]
-        return queue_calls.merge_queues([await self._engine.run(call) for call in calls])
+        each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
+        return calls.merge_queues([await self._engine.run(call) for call in each])
 
     async def resume(self, name: str) -> Queue:
         """Ends a pause."""
@@ -89,15 +86,12 @@ class AsyncQueuesAPI(AsyncAPIBase):
         for shard in range(self._shards):
             more = True
             while more:
-                cancelled, more = await self._engine.run(queue_calls.purge_queue(shard, name))
+                cancelled, more = await self._engine.run(calls.purge_queue(shard, name))
                 total += cancelled
         return total
 
 
 async def read_stats(engine: AsyncEngine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
-    calls = [
-        queue_calls.get_namespace_stats(shard, skip_unreadable=True)
-        for shard in range(engine.shards)
-    ]
-    return queue_calls.merge_stats([await engine.run(call) for call in calls])
+    each = [calls.get_namespace_stats(at, skip_unreadable=True) for at in range(engine.shards)]
+    return calls.merge_stats([await engine.run(call) for call in each])

@@ -146,16 +146,13 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
 
 def _final_reason(error: BaseException) -> str:
     """The reason of an error that a retry cannot repair; "" for others."""
-    if is_error(error, "result-not-json"):
-        return "result-not-json"
     if isinstance(error, BatchResultCountMismatch):
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
-    if is_error(error, "result-too-large"):
-        return "result-too-large"
-    if isinstance(error, CoordqError) and is_error(
-        error, "blocking-wait", "spawn-key-reused", "question-cycle", "hop-limit-exceeded"
+    if isinstance(error, CoordqError) and (
+        is_error(error, "result-not-json", "result-too-large", "spawn-key-reused")
+        or is_error(error, "blocking-wait", "question-cycle", "hop-limit-exceeded")
     ):
         return error.code
     return ""
@@ -178,9 +175,6 @@ def invalid_arguments(claim: Claim, error: InvalidArguments) -> TaskOutcome:
 
 def _ms(seconds: float) -> int:
     return max(0, round(seconds * 1000))
-
-
-# Stored errors
 
 
 def read_error(body: bytes) -> dict[str, str]:

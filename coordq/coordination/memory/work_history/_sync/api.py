@@ -131,15 +131,15 @@ class MemoryAtWork(APIBase):
         `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
         """
         kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
-        ended = self._ended_tasks(self._directory)
+        ended = self._ended_tasks()
         ended = task_summaries.without_forgotten(self._engine, ended)
         summaries = task_summaries.read_summaries(self._engine)
         return merge_past_work(text, kept, summaries + ended)[:limit]
 
-    def _ended_tasks(self, directory: Directory) -> list[MemoryEntry]:
+    def _ended_tasks(self) -> list[MemoryEntry]:
         """Describes the latest ended tasks whose records exist, like the entries of rules."""
-        update_directory(self._engine, directory)
-        resolver, found = AgentResolver(directory), []
+        update_directory(self._engine, self._directory)
+        resolver, found = AgentResolver(self._directory), []
         for shard in range(self._shards):
             for state in (TaskState.SUCCEEDED, TaskState.FAILED):
                 page = self._engine.run(queries.list_tasks(shard, state, limit=ENDED_MAX))

@@ -39,9 +39,8 @@ from coordq.errors import (
     UnrecognizedData,
     is_error,
 )
-from coordq.work.flows._sync import lookup
 from coordq.work.flows._sync.api import FlowHandle
-from coordq.work.flows._sync.lookup import read_flow_progress
+from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks._sync.api import TaskHandle
 from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
@@ -255,7 +254,7 @@ class PlanTasks(PlanView, APIBase):
                 found[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                view = lookup.get_flow_view(self._engine, run.id, steps=True)
+                view = get_flow_view(self._engine, run.id, steps=True)
                 flow = read_flow_progress(self._engine, view)
                 found[key] = with_flow(expected, flow.forecast)
         return found

@@ -118,9 +118,8 @@ def claim_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
         try:
             group = (operations.group(engine, group.name)).group
         except NotFound as error:
-            if not is_error(error, "group-not-found"):
-                raise
-            if group.name[:1] != "@":  # a mailbox is created by its first consumer
+            # A mailbox is created by its first consumer.
+            if not is_error(error, "group-not-found") or group.name[:1] != "@":
                 raise
     _check_not_ordered(group)
     for shard in range(engine.shards):

@@ -57,6 +57,5 @@ class BusDeadLettersAPI(APIBase):
         done = 0
         for shard, entries in calls.by_shard(ids, self._shards).items():
             for page in chunks(entries):
-                amount = self._engine.run(make(shard, page))
-                done += amount
+                done += self._engine.run(make(shard, page))
         return done

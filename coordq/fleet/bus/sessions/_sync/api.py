@@ -21,7 +21,6 @@ from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
 from coordq.fleet.bus import keys as bus_keys
-from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync.cycle_detector import CycleDetector
 from coordq.fleet.bus._sync.operations import add_group, publish_messages
@@ -29,7 +28,7 @@ from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.calls.question_cycle import turn_resource
 from coordq.fleet.bus.channel import mailbox
-from coordq.fleet.bus.model import encode_message
+from coordq.fleet.bus.model import dump, encode_message
 from coordq.fleet.bus.request_reply import ReplyCollector
 from coordq.fleet.bus.sessions import arguments, calls
 from coordq.fleet.bus.sessions.arguments import (
@@ -211,7 +210,7 @@ class Session(APIBase):
                     id=self.id,
                 )
             try:
-                sent = self._say(
+                return self._say(
                     body,
                     kind=kind,
                     expected_turn=view.last_turn,
@@ -220,7 +219,6 @@ class Session(APIBase):
                 )
             except Conflict:
                 continue  # another turn came first: check again
-            return sent
 
     def accept(self, offer: int, /, note: Any = None) -> SentTurn:
         """Accepts an offer. Only one of several decisions counts; the others get Conflict."""
@@ -381,7 +379,7 @@ class SessionsAPI(APIBase):
         listed = parse_participants(participants)
         if speaker.name and speaker.name not in dict(listed):
             listed.insert(0, (speaker.name, ""))
-        text = bodies.dump(about)
+        text = dump(about)
         if speaker.name:
             add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
         _open_or_join(
@@ -456,13 +454,9 @@ def _open_or_join(engine: Engine, call: Call[T]) -> T:
     more = True
     while True:
         try:
-            result = engine.run(call)
+            return engine.run(call)
         except Refused as error:
-            if not is_error(error, "session-full"):
+            if not (more and is_error(error, "session-full") and "name" in error.facts):
                 raise
-            if not more or "name" not in error.facts:
-                raise
-        else:
-            return result
         page = engine.run(calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
         more = page.more or page.closed > 0

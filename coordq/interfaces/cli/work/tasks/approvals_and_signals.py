@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from coordq.base.durations import format_duration
+from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -13,7 +14,6 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_text
-from coordq.interfaces.cli.views.text_format import printable
 
 _answer_options = option_group(
     click.argument("task_id", metavar="ID"),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from coordq.base.terminal import printable
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -22,7 +23,7 @@ from coordq.interfaces.cli.views.table import (
     print_text,
 )
 from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, task_fields, task_rows
-from coordq.interfaces.cli.views.text_format import printable, value_text
+from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
 
 if TYPE_CHECKING:

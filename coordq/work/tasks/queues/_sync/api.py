@@ -8,7 +8,7 @@ import builtins
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound
-from coordq.work.tasks.queues import calls as queue_calls
+from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue
 
 
@@ -26,7 +26,7 @@ class QueuesAPI(APIBase):
             if queue.name == name:
                 return queue
         for shard in range(self._shards):  # it may have been skipped: then this raises the reason
-            self._engine.run(queue_calls.get_namespace_stats(shard))
+            self._engine.run(calls.get_namespace_stats(shard))
         names = ", ".join(queue.name for queue in stats.queues) or "none yet"
         raise NotFound(
             f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
@@ -42,11 +42,8 @@ class QueuesAPI(APIBase):
         Raises InvalidOption, InvalidInput (invalid-name).
         """
         shards = self._shards
-        calls = [
-            queue_calls.set_queue_options(at, name, shards=shards, **options)
-            for at in range(shards)
-        ]
-        return queue_calls.merge_queues([self._engine.run(call) for call in calls])
+        each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
+        return calls.merge_queues([self._engine.run(call) for call in each])
 
     def resume(self, name: str) -> Queue:
         """Ends a pause."""
@@ -88,15 +85,12 @@ class QueuesAPI(APIBase):
         for shard in range(self._shards):
             more = True
             while more:
-                cancelled, more = self._engine.run(queue_calls.purge_queue(shard, name))
+                cancelled, more = self._engine.run(calls.purge_queue(shard, name))
                 total += cancelled
         return total
 
 
 def read_stats(engine: Engine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
-    calls = [
-        queue_calls.get_namespace_stats(shard, skip_unreadable=True)
-        for shard in range(engine.shards)
-    ]
-    return queue_calls.merge_stats([engine.run(call) for call in calls])
+    each = [calls.get_namespace_stats(at, skip_unreadable=True) for at in range(engine.shards)]
+    return calls.merge_stats([engine.run(call) for call in each])
