@@ -32,7 +32,7 @@ from coordq.coordination.memory.tiers.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 from coordq.coordination.memory.work_history import task_summaries
-from coordq.coordination.memory.work_history.api import AsyncMemoryAtWork
+from coordq.coordination.memory.work_history.api import AsyncWorkHistoryAPI
 from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.engine import keys
@@ -59,7 +59,7 @@ EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
 
-class AsyncMemoryAPI(AsyncMemoryAtWork):
+class AsyncMemoryAPI(AsyncWorkHistoryAPI):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
     Bad arguments raise InvalidInput, and nothing is stored.

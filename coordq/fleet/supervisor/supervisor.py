@@ -22,7 +22,7 @@ from coordq.fleet.supervisor.services.due_tasks import Promoter, Reclaimer
 from coordq.fleet.supervisor.services.janitor import Janitor
 from coordq.fleet.supervisor.services.metrics import MetricsAggregator, ServiceStats
 from coordq.fleet.supervisor.services.scheduler import Scheduler
-from coordq.fleet.supervisor.services.settings_sync import SettingsCopier
+from coordq.fleet.supervisor.services.settings_sync import SettingsSync
 from coordq.fleet.supervisor.services.stuck_flow_detector import StuckFlowDetector
 from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
 from coordq.fleet.supervisor.settings import SupervisorSettings
@@ -199,5 +199,5 @@ def services(
         MetricsAggregator(),
         StuckFlowDetector(settings),
         *(service() for service in features.leader_services()),
-        *([SettingsCopier()] if settings.consensus else []),
+        *([SettingsSync()] if settings.consensus else []),
     ]

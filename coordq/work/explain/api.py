@@ -35,7 +35,7 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
             return await _explain_flow(engine, task_id)
         raise
     if details.task.state is TaskState.WAITING:
-        return await _waiting(engine, details.task)
+        return await _explain_waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = await engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
@@ -89,14 +89,14 @@ async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> L
     return LimitWait(position, view)
 
 
-async def _waiting(engine: AsyncEngine, task: Task) -> str:
+async def _explain_waiting(engine: AsyncEngine, task: Task) -> str:
     """Names the tasks that a waiting task waits for; in a flow by their keys."""
     shard = shard_of(task.id)
     key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
     counts: list[bytes | None] = await engine.execute(shard, "HMGET", key, "left", "of")
     left, of = (int(one or 1) for one in counts)
     if not task.spec.flow:
-        return explain_waiting(task, await _behind(engine, task), left=left, of=of)
+        return explain_waiting(task, await _unfinished_parents(engine, task), left=left, of=of)
     try:
         view = await get_flow_view(engine, task.spec.flow, steps=True)
     except FlowNotFound:
@@ -109,7 +109,7 @@ async def _waiting(engine: AsyncEngine, task: Task) -> str:
     return explain_waiting(task, before, left=left, of=of)
 
 
-async def _behind(engine: AsyncEngine, task: Task) -> list[tuple[str, str]]:
+async def _unfinished_parents(engine: AsyncEngine, task: Task) -> list[tuple[str, str]]:
     """Returns the unfinished tasks that a task outside of flows waits for.
 
     Each is name with id, and state.

@@ -39,7 +39,7 @@ async def answer(
         try:
             task_id = await step_id(engine, task_id, step)
         except FlowNotFound:
-            await _is_task(engine, task_id, step)
+            await _refuse_task_id(engine, task_id, step)
             raise
     try:
         await engine.run(
@@ -48,7 +48,7 @@ async def answer(
             )
         )
     except TaskNotFound:
-        await _is_flow(engine, task_id)
+        await _refuse_flow_id(engine, task_id)
         raise
 
 
@@ -72,7 +72,7 @@ async def step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
     )
 
 
-async def _is_task(engine: AsyncEngine, flow_id: str, step: str) -> None:
+async def _refuse_task_id(engine: AsyncEngine, flow_id: str, step: str) -> None:
     """Raises a more helpful error if the id is that of a task."""
     try:
         await engine.run(get_task(flow_id))
@@ -85,7 +85,7 @@ async def _is_task(engine: AsyncEngine, flow_id: str, step: str) -> None:
     )
 
 
-async def _is_flow(engine: AsyncEngine, task_id: str) -> None:
+async def _refuse_flow_id(engine: AsyncEngine, task_id: str) -> None:
     """Raises a more helpful error if the id is that of a flow."""
     try:
         view = await get_flow_view(engine, task_id, steps=True)

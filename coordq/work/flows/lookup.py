@@ -29,10 +29,10 @@ async def get_flow_view(engine: AsyncEngine, flow_id: str, *, steps: bool) -> Fl
     view = await engine.run(calls.get_flow(check_id(flow_id)))
     if not steps:
         return view
-    return await _whole(engine, view)
+    return await _with_steps(engine, view)
 
 
-async def _whole(engine: AsyncEngine, view: FlowView) -> FlowView:
+async def _with_steps(engine: AsyncEngine, view: FlowView) -> FlowView:
     """Adds the steps and edges of a flow, page by page."""
     found: list[StepView] = []
     edges: list[EdgeView] = []

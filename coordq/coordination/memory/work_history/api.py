@@ -60,8 +60,8 @@ ENDED_MAX: Final = 200
 _log = logging.getLogger("coordq")
 
 
-class AsyncMemoryAtWork(AsyncAPIBase):
-    """The base of the memory's API: what it knows without any `add`, and how work uses it."""
+class AsyncWorkHistoryAPI(AsyncAPIBase):
+    """The base class of `client.memory`, with the methods about running and past work."""
 
     _memory_namespace: str
 

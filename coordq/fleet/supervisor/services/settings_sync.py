@@ -10,7 +10,7 @@ from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
 EVERY_S: Final = 1.0
 
 
-class SettingsCopier(LeaderService):
+class SettingsSync(LeaderService):
     """Copies at the start of a term, when the store has changed, and when Redis was emptied."""
 
     name: ClassVar[str] = "settings-copier"

@@ -34,7 +34,7 @@ def explain_task(engine: Engine, task_id: str) -> str:
             return _explain_flow(engine, task_id)
         raise
     if details.task.state is TaskState.WAITING:
-        return _waiting(engine, details.task)
+        return _explain_waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
@@ -86,14 +86,14 @@ def _among_all_shards(engine: Engine, own: int, wait: LimitWait) -> LimitWait:
     return LimitWait(position, view)
 
 
-def _waiting(engine: Engine, task: Task) -> str:
+def _explain_waiting(engine: Engine, task: Task) -> str:
     """Names the tasks that a waiting task waits for; in a flow by their keys."""
     shard = shard_of(task.id)
     key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
     counts: list[bytes | None] = engine.execute(shard, "HMGET", key, "left", "of")
     left, of = (int(one or 1) for one in counts)
     if not task.spec.flow:
-        return explain_waiting(task, _behind(engine, task), left=left, of=of)
+        return explain_waiting(task, _unfinished_parents(engine, task), left=left, of=of)
     try:
         view = get_flow_view(engine, task.spec.flow, steps=True)
     except FlowNotFound:
@@ -106,7 +106,7 @@ def _waiting(engine: Engine, task: Task) -> str:
     return explain_waiting(task, before, left=left, of=of)
 
 
-def _behind(engine: Engine, task: Task) -> list[tuple[str, str]]:
+def _unfinished_parents(engine: Engine, task: Task) -> list[tuple[str, str]]:
     """Returns the unfinished tasks that a task outside of flows waits for.
 
     Each is name with id, and state.

@@ -38,7 +38,7 @@ def answer(
         try:
             task_id = step_id(engine, task_id, step)
         except FlowNotFound:
-            _is_task(engine, task_id, step)
+            _refuse_task_id(engine, task_id, step)
             raise
     try:
         engine.run(
@@ -47,7 +47,7 @@ def answer(
             )
         )
     except TaskNotFound:
-        _is_flow(engine, task_id)
+        _refuse_flow_id(engine, task_id)
         raise
 
 
@@ -71,7 +71,7 @@ def step_id(engine: Engine, flow_id: str, step: str) -> str:
     )
 
 
-def _is_task(engine: Engine, flow_id: str, step: str) -> None:
+def _refuse_task_id(engine: Engine, flow_id: str, step: str) -> None:
     """Raises a more helpful error if the id is that of a task."""
     try:
         engine.run(get_task(flow_id))
@@ -84,7 +84,7 @@ def _is_task(engine: Engine, flow_id: str, step: str) -> None:
     )
 
 
-def _is_flow(engine: Engine, task_id: str) -> None:
+def _refuse_flow_id(engine: Engine, task_id: str) -> None:
     """Raises a more helpful error if the id is that of a flow."""
     try:
         view = get_flow_view(engine, task_id, steps=True)

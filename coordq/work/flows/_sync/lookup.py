@@ -28,10 +28,10 @@ def get_flow_view(engine: Engine, flow_id: str, *, steps: bool) -> FlowView:
     view = engine.run(calls.get_flow(check_id(flow_id)))
     if not steps:
         return view
-    return _whole(engine, view)
+    return _with_steps(engine, view)
 
 
-def _whole(engine: Engine, view: FlowView) -> FlowView:
+def _with_steps(engine: Engine, view: FlowView) -> FlowView:
     """Adds the steps and edges of a flow, page by page."""
     found: list[StepView] = []
     edges: list[EdgeView] = []
