@@ -4,11 +4,11 @@ The breaker of an agent has the subject `agent:<name>`. Only breakers of agents 
 are read, and cached for a second, so that a thousand agents do not cost a thousand reads.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import secrets
-
-# This module has a sync twin: run scripts/generate_sync_client.py after a change.
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
@@ -18,10 +18,7 @@ from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import (
-    AgentNotFound,
-    InvalidOption,
-)
+from coordq.errors import AgentNotFound, InvalidOption
 from coordq.fleet.agents import calls, ping
 from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory

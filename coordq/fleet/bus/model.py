@@ -147,7 +147,7 @@ class EnvelopeTemplate(NamedTuple):
     compress: bool
 
     def encode_message(self, channel: str, body: Any, id_: str) -> OutgoingMessage:
-        """Encode a message for a valid channel. Raises as `body.dump`."""
+        """Encode a message for a valid channel. Raises as `dump`."""
         header = b'{"i":"%b"%b}' % (id_.encode(), self.rest)
         text = dump(body, compress=self.compress)
         return OutgoingMessage(id_, channel, self.lane, header, text, self.expires_ms)

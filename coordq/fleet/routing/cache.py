@@ -47,7 +47,7 @@ class RouteCacheOptions:
     """How clear a decision must be to be used for a text with similarity 0.85: the score is so far
     from the threshold, and from the second route. More similar texts need less; see `needed`."""
     guards: Iterable[str] = key_terms.ALL
-    """What similar texts must have in common; see `guards.GUARDS`."""
+    """What similar texts must have in common; see `key_terms.GUARDS`."""
     check_every: int = 20
     """Every so many hits for a similar text, from the first on, the decision is made again and
     compared. 0: never, and the false-route rate is unknown."""

@@ -25,7 +25,7 @@ Pair = tuple[str, str]
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The arrangement of agents. `validate.check` finds contradictions."""
+    """The arrangement of agents. `validate.check_topology` finds contradictions."""
 
     kind: str
     """mesh: all with all. star: all with one. ring: each with the next one. tree: each with the one

@@ -2,7 +2,7 @@
 
 The list exists only when the parent has ended, so a flow contains one such step for the whole map.
 Every worker can run it. Its arguments are filled in like those of other tasks
-(`result_refs.open_all`):
+(`result_refs.fill`):
 
     over       the list, from the result of the parent
     key        the prefix of the keys: "audit" creates "audit.0", "audit.1", ...

@@ -37,7 +37,7 @@ def resolve(args: bytes) -> Plan:
     """Arguments with the values of all inputs.
 
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
-    InvalidArguments: with the code input-not-found, or as `result_refs.open_all` does.
+    InvalidArguments: with the code input-not-found, or as `result_refs.fill` does.
     """
     given = read_json(args)
     if not isinstance(given, dict) or FROM not in given:

@@ -1,7 +1,7 @@
 """The built-in task `coordq.synthesize`: compares the answers of several steps to one question.
 
 Every worker can run it. Its arguments are filled in like those of other tasks
-(`result_refs.open_all`):
+(`result_refs.fill`):
 
     asked     the keys of the steps, in order, as names of the agents. For a map over a result: its
               key; the tasks are "<key>.0", "<key>.1", ...

@@ -17,10 +17,7 @@ from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
-from coordq.errors import (
-    AgentNotFound,
-    InvalidOption,
-)
+from coordq.errors import AgentNotFound, InvalidOption
 from coordq.fleet.agents import calls, ping
 from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory

@@ -14,9 +14,7 @@ from typing import Any, Final
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.engine.call import Argument, Call
-from coordq.errors import (
-    from_code,
-)
+from coordq.errors import from_code
 from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
 from coordq.fleet.bus.sessions.model import SessionView, Turn, read_turn, read_view

@@ -14,11 +14,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import PAIR
 from coordq.interfaces.cli.shared_options import reason_option, user_name
 from coordq.interfaces.cli.views.table import print_fields, print_json, print_text
-from coordq.interfaces.cli.views.topology import (
-    diff_fields,
-    print_drawing,
-    version_fields,
-)
+from coordq.interfaces.cli.views.topology import diff_fields, print_drawing, version_fields
 
 if TYPE_CHECKING:
     from coordq.fleet.topology.calls import TopologyVersion

@@ -98,7 +98,7 @@ class ClaimResult:
     claimed_ms: int = 0
     """When they were claimed, by Redis's clock; 0: nothing was."""
     permit_requests: Sequence[bytes] = ()
-    """Tasks that need a permit before they are claimed: see `shards.permits`."""
+    """Tasks that need a permit before they are claimed: see lua/lib/shared_limits.lua."""
 
 
 def join_routes(routes: Iterable[str]) -> str:

@@ -5,11 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.base import features
-from coordq.errors import (
-    InvalidArguments,
-    InvalidInput,
-    TooFewAnswers,
-)
+from coordq.errors import InvalidArguments, InvalidInput, TooFewAnswers
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware

@@ -150,9 +150,14 @@ def _final_reason(error: BaseException) -> str:
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
-    if isinstance(error, CoordqError) and (
-        is_error(error, "result-not-json", "result-too-large", "spawn-key-reused")
-        or is_error(error, "blocking-wait", "question-cycle", "hop-limit-exceeded")
+    if isinstance(error, CoordqError) and is_error(
+        error,
+        "blocking-wait",
+        "hop-limit-exceeded",
+        "question-cycle",
+        "result-not-json",
+        "result-too-large",
+        "spawn-key-reused",
     ):
         return error.code
     return ""
