@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base.terminal import printable
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.fleet.bus.message_body import body_options, read_body
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -29,7 +30,6 @@ from coordq.interfaces.cli.views.text_format import (
     format_time,
     json_text,
     one_line,
-    printable,
 )
 
 if TYPE_CHECKING:
