@@ -13,7 +13,7 @@ Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, 
          the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two false when
                    nothing changed and `live` is 0
          info      of each known worker, as in tasks/heartbeat; false unless asked for
-         totals    of registered agents, see tasks/add_agent_totals; false when `live` is 0
+         totals    of registered agents, see agents/add_totals; false when `live` is 0
 ]]
 --- @include lib/clock
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'

@@ -1,7 +1,7 @@
 --[[
 lib/read_only: refuses new work while STRING read-only exists.
 
-tasks/set_read_only writes it. Enqueues, unless they are forced, and claims check it first. Heartbeats, finishes,
+supervisor/set_read_only writes it. Enqueues, unless they are forced, and claims check it first. Heartbeats, finishes,
 releases, cancels and all reads go on.
 ]]
 -- Returns the error for a caller that wants new work, or nil.

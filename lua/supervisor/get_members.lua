@@ -8,7 +8,7 @@ Returns  {now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, 
          info      JSON, as the worker sent it with its heartbeats
          field, value  all of HASH members
          expect, writable  set by an operator, see supervisor/set_fleet_policy; 0 for nothing
-         read_only who made the fleet read-only, when and why, see tasks/set_read_only; false when nobody did
+         read_only who made the fleet read-only, when and why, see supervisor/set_read_only; false when nobody did
 ]]
 --- @include lib/clock
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')

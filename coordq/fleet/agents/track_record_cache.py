@@ -54,7 +54,7 @@ def _is_recording(reply: Any) -> bool:
 
 async def read_records(engine: AsyncEngine, directory: Directory) -> list[TrackRecord]:
     """Returns the leader's track records; where it keeps none, those of the latest events."""
-    if await engine.run(Call("memory/get_recorder_settings", 0, (), _is_recording)):
+    if await engine.run(Call("work_history/get_settings", 0, (), _is_recording)):
         return await read_stored(engine)
     events: list[Event] = []
     for shard in range(engine.shards):

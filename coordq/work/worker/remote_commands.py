@@ -63,4 +63,4 @@ def reply_to_command(
 ) -> Call[int]:
     """Reply to a command; returns how many replies the sender has not fetched yet."""
     text = json.dumps(message, separators=(",", ":"))
-    return Call("tasks/reply_to_command", 0, (command_id, text, ttl_ms), int)
+    return Call("spawner/reply_to_command", 0, (command_id, text, ttl_ms), int)

@@ -95,7 +95,7 @@ def test_recorders_that_race_keep_each_event_once(client: Client) -> None:
     assert len(kept(client)) == 39
 
 
-@pytest.mark.parametrize("name", [one for one in scripts.names() if one.startswith("recorder/")])
+@pytest.mark.parametrize("name", [one for one in scripts.names() if "work_history/" in one])
 def test_a_lost_reply_has_no_second_effect(client: Client, proxy: LossyProxy, name: str) -> None:
     """Each script is sent twice."""
     script = scripts.load(name)

@@ -146,7 +146,7 @@ def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan, wo
     assert not plan.conflicts()
 
 
-@pytest.mark.parametrize("script", ["flows/stage_page", "plans/start_flow"])
+@pytest.mark.parametrize("script", ["flows/stage_page", "plan_runs/start_flow"])
 def test_a_starter_that_is_killed_midway_leaves_one_run(
     client: Client, plan: Plan, redis_url: str, script: str
 ) -> None:
@@ -164,7 +164,7 @@ sys.setprofile(kill_after_script)
 plan.start("a")
 """
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
-    has_started = script == "plans/start_flow"
+    has_started = script == "plan_runs/start_flow"
 
     assert followed(plan)[0] == ("queued" if has_started else "todo")
     assert plan.start("a").created is not has_started
@@ -192,7 +192,9 @@ def test_each_script_has_one_effect_after_a_lost_reply(
         proxy.drop_reply(redis_server.ask("SCRIPT", "LOAD", scripts.load(call.script).source))
         replies.append(ENGINES[engine](proxy.url, client.namespace, call))
 
-    assert {call.script for call in calls} == {one for one in scripts.names() if "plan_run/" in one}
+    assert {call.script for call in calls} == {
+        one for one in scripts.names() if "plan_runs/" in one
+    }
     assert (proxy.dropped, replies[0].created, replies[1].created) == (4, True, True)
     assert [run.id for run in replies[3]] == [staged.id]
     assert len(client.tasks.list(state="ready")) == 2

@@ -50,7 +50,7 @@ def test_bad_definitions_are_refused() -> None:
     agent.task(name="judged")(review)
     agent.judge("judged")(grade)
     mistakes: list[tuple[Any, str]] = [
-        (lambda: agent.task(quorum=Quorum()), "use client.verdicts.enqueue"),
+        (lambda: agent.task(name="new", quorum=Quorum())(review), "use client.verdicts.enqueue"),
         (lambda: agent.judge("other"), "has no task 'other'"),
         (lambda: agent.judge(grade), "name it as in"),
         (lambda: agent.judge("grade"), "rename the parameter"),

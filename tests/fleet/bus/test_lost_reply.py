@@ -25,4 +25,4 @@ def test_a_lost_reply_has_one_effect(
 
 def test_every_script_of_the_bus_has_a_case(bus: BusShard) -> None:
     """So that new scripts are tested as well."""
-    assert uncovered_scripts(CASES, bus, "bus", "session") == set()
+    assert uncovered_scripts(CASES, bus, "bus", "sessions") == set()

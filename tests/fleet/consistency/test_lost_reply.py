@@ -24,4 +24,4 @@ def test_a_lost_reply_has_one_effect(
 
 def test_every_script_has_a_case(shard: ShardClient) -> None:
     """New scripts have to pass the same test."""
-    assert uncovered_scripts(CASES, shard, "fleet", "consensus") == set()
+    assert uncovered_scripts(CASES, shard, "supervisor", "agents", "spawner", "consensus") == set()

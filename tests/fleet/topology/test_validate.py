@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import networkx as nx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -158,9 +157,12 @@ def test_validation_agrees_with_transitive_closure(
     assert ("cycle" in rules) == (acyclic and has_cycle(links, parts, one_way=one_way))
 
 
+@pytest.mark.integration
 @given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())
 def test_validation_agrees_with_networkx(*, links: list[Pair], one_way: bool) -> None:
     """A valid graph is connected, and a forest or acyclic."""
+    import networkx as nx
+
     topology = make_topology("graph", NODES, links=links, one_way=one_way, acyclic=True)
     drawn = nx.DiGraph() if one_way else nx.Graph()
     drawn.add_nodes_from(NODES)
@@ -172,9 +174,12 @@ def test_validation_agrees_with_networkx(*, links: list[Pair], one_way: bool) ->
     assert (find_problems(topology) == ()) == right
 
 
+@pytest.mark.integration
 @given(st.dictionaries(st.sampled_from(NODES), st.sampled_from(NODES)))
 def test_valid_trees_are_arborescences(reports: dict[str, str]) -> None:
     """They have one root and all members."""
+    import networkx as nx
+
     drawn = nx.DiGraph([(high, low) for low, high in reports.items()])
     drawn.add_nodes_from(NODES)
 

@@ -67,7 +67,9 @@ def test_a_lost_request_is_sent_again(
 
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     """A new script has to pass the same test."""
-    assert uncovered_scripts(CASES, shard, "work", "flow", "limit") == set()
+    folders = "tasks", "claims", "schedules", "flows", "limits"
+
+    assert uncovered_scripts(CASES, shard, *folders) == set()
 
 
 def test_several_calls_survive_a_lost_reply(

@@ -50,4 +50,4 @@ def set_preference(
 ) -> Call[bool]:
     """Stores the fields on a shard for ten seconds. The reply raises StaleEpoch."""
     pairs = chain.from_iterable(islice(fields.items(), WORKERS_MAX))
-    return Call("memory/set_claim_preference", shard, (epoch, head_start_ms, *pairs), bool)
+    return Call("work_history/set_claim_preference", shard, (epoch, head_start_ms, *pairs), bool)

@@ -49,7 +49,7 @@ def get_settings() -> Call[RecorderSettings]:
         rules = read_each("memory rule", _read_rule, sorted(fields.items()))
         return RecorderSettings(rules, head_start_ms, cursors, active, reply[3])
 
-    return Call("memory/get_recorder_settings", 0, (), read)
+    return Call("work_history/get_settings", 0, (), read)
 
 
 def _read_rule(_: bytes, value: bytes) -> tuple[int, MemoryRule]:
@@ -68,13 +68,13 @@ def set_rule(rule: MemoryRule) -> Call[MemoryRule]:
         return rule
 
     return Call(
-        "memory/configure_recorder", 0, (f"rule:{rule.name}", json.dumps(rule.to_json())), read
+        "work_history/configure", 0, (f"rule:{rule.name}", json.dumps(rule.to_json())), read
     )
 
 
 def delete_rule(name: str) -> Call[bool]:
     """Deletes a rule, if it exists. Raises InvalidInput (invalid-name)."""
-    return Call("memory/configure_recorder", 0, (f"rule:{check_name('rule', name)}", ""), bool)
+    return Call("work_history/configure", 0, (f"rule:{check_name('rule', name)}", ""), bool)
 
 
 def set_head_start(seconds: float) -> Call[bool]:
@@ -84,9 +84,7 @@ def set_head_start(seconds: float) -> Call[bool]:
             f"head_start={seconds!r}: give seconds from 0 to {HEAD_START_MAX_S}.",
             option="head_start",
         )
-    return Call(
-        "memory/configure_recorder", 0, ("head-start", math.ceil(seconds * 1000) or ""), bool
-    )
+    return Call("work_history/configure", 0, ("head-start", math.ceil(seconds * 1000) or ""), bool)
 
 
 def record(
@@ -116,7 +114,7 @@ def record(
     lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
     added = (value for entry in entries for value in calls.add(entry).args)
     return Call(
-        "memory/record_work", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
+        "work_history/record", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
     )
 
 
@@ -126,5 +124,5 @@ def forget_summary(task_id: str, version: int | None) -> Call[bool]:
     version: of the task at that outcome. None only removes the task's summaries.
     """
     return Call(
-        "memory/forget_work", 0, (new_id(), task_id, "" if version is None else version), bool
+        "work_history/forget", 0, (new_id(), task_id, "" if version is None else version), bool
     )

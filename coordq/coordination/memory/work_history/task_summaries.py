@@ -33,7 +33,7 @@ OUTCOMES: Final = ("succeeded", "failed")
 async def summarize(
     engine: AsyncEngine, shard: int, events: Iterable[tuple[Event, str]]
 ) -> list[str]:
-    """Returns the summaries for memory/record_work. Events come with their agent, oldest first."""
+    """Returns the summaries for work_history/record. Events come with their agent, oldest first."""
     latest = {
         f"{agent or '-'} {event.name} {event.kind}": event
         for event, agent in events

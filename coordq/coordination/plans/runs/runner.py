@@ -89,7 +89,7 @@ class ItemRuns:
         entry = f"{request.id} task {template.spec.name} {template.spec.estimate_ms}"
         inner = enqueue.enqueue(plain, on_full=on_full)
         return self._once(
-            "plans/start_task", inner, (item, replaces, entry), durable=template.durable
+            "plan_runs/start_task", inner, (item, replaces, entry), durable=template.durable
         )
 
     async def start_flow(
@@ -109,7 +109,7 @@ class ItemRuns:
     ) -> Call[EnqueueResult]:
         """The last call of `start_flow`."""
         return self._once(
-            "plans/start_flow",
+            "plan_runs/start_flow",
             calls.start(flow, force=options.force),
             (item, replaces, f"{flow.id} flow {flow.name} 0"),
             durable=options.durability == "replica",
@@ -151,7 +151,7 @@ class ItemRuns:
 
     def detach_call(self, item: str, run_id: str | bytes) -> Call[int]:
         """Forgets the run of an item, if it still is this one."""
-        return Call("plans/detach_run", self.shard, (self.plan, item, run_id), int)
+        return Call("plan_runs/detach", self.shard, (self.plan, item, run_id), int)
 
     async def started_after(self, cursor: float) -> tuple[list[str], float]:
         """Returns the items that were started after a cursor (0: all), and the next cursor."""
@@ -172,7 +172,7 @@ class ItemRuns:
     def get_call(self, items: Sequence[str]) -> Call[list[ItemRun]]:
         """Reads the runs of up to 100 items. Those that cannot be read are logged and left out."""
         return Call(
-            "plans/get_runs",
+            "plan_runs/get",
             self.shard,
             (self.plan, *items),
             lambda reply: read_each("run of item", self._read_run, reply),

@@ -53,7 +53,7 @@ def _is_recording(reply: Any) -> bool:
 
 def read_records(engine: Engine, directory: Directory) -> list[TrackRecord]:
     """Returns the leader's track records; where it keeps none, those of the latest events."""
-    if engine.run(Call("memory/get_recorder_settings", 0, (), _is_recording)):
+    if engine.run(Call("work_history/get_settings", 0, (), _is_recording)):
         return read_stored(engine)
     events: list[Event] = []
     for shard in range(engine.shards):

@@ -34,13 +34,13 @@ def add_agent_totals(
     *,
     keep_ms: int,
 ) -> Call[bool]:
-    """Add what `source` has counted since its last call. See lua/tasks/add_agent_totals.lua."""
+    """Add what `source` has counted since its last call. See lua/agents/add_totals.lua."""
     args = [
         text
         for name, one in counts.items()
         for text in (name, one.text(), saved.get(name, NO_RUNS).text())
     ]
-    return Call("tasks/add_agent_totals", 0, (source, keep_ms, *args), bool)
+    return Call("agents/add_totals", 0, (source, keep_ms, *args), bool)
 
 
 def read_totals(flat: Sequence[bytes]) -> dict[str, AgentTotals]:

@@ -70,7 +70,7 @@ def set_read_only(shard: int, *, by: str, reason: str, epoch: int | None = None)
         _WHITESPACE.sub("-", by) or "-",
         " ".join(reason.split()),
     )
-    return Call("tasks/set_read_only", shard, args, lambda reply: reply == 1)
+    return Call("supervisor/set_read_only", shard, args, lambda reply: reply == 1)
 
 
 def end_read_only(shard: int, *, epoch: int | None = None) -> Call[bool]:
@@ -79,4 +79,4 @@ def end_read_only(shard: int, *, epoch: int | None = None) -> Call[bool]:
     A leader ends only what a leader has set. Raises StaleEpoch.
     """
     args = (epoch if epoch is not None else "", "off", "-", "")
-    return Call("tasks/set_read_only", shard, args, lambda reply: reply == 1)
+    return Call("supervisor/set_read_only", shard, args, lambda reply: reply == 1)

@@ -1,5 +1,5 @@
 --[[
-plans/get_runs: returns the tasks and flows that were started for items of a plan, with their states.
+plan_runs/get: returns the tasks and flows that were started for items of a plan, with their states.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -1,5 +1,5 @@
 --[[
-memory/record_work: stores the entries, runs and summaries of some events, and moves the cursor past them; shard 0 only.
+work_history/record: stores the entries, runs and summaries of some events, and moves the cursor past them; shard 0 only.
 
 All is one step, and only from the position that the caller has read, so no event is recorded twice or left out.
 
@@ -11,7 +11,7 @@ ARGV[3]  after     the cursor as the caller has read it; "" if there was none
 ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
 ARGV[6]  summaries lines of "<agent> <task> <event> <ms> <JSON>"; each replaces an older one
-                   of the same agent, task and event, unless memory/forget_work has left a tombstone for it
+                   of the same agent, task and event, unless work_history/forget has left a tombstone for it
 ARGV[7...]         entries: for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing

@@ -1,5 +1,5 @@
 --[[
-tasks/reply_to_command: sends a spawner's answer to a command to the client that waits for it.
+spawner/reply_to_command: sends a spawner's answer to a command to the client that waits for it.
 
 KEYS[1]  root      prefix of every key of shard 0
 

@@ -1,5 +1,5 @@
 --[[
-memory/configure_recorder: sets or deletes a rule for events, or the head start of better agents; shard 0 only.
+work_history/configure: sets or deletes a rule for events, or the head start of better agents; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -1,5 +1,5 @@
 --[[
-memory/forget_work: removes the summaries of a task, and leaves a tombstone for its outcome; shard 0 only.
+work_history/forget: removes the summaries of a task, and leaves a tombstone for its outcome; shard 0 only.
 
 The tombstone hides the task's record from past work, and keeps a leader that is behind from storing the summary later.
 

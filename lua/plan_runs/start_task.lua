@@ -1,5 +1,5 @@
 --[[
-plans/start_task: creates the task of an item of a plan, unless the item has a run.
+plan_runs/start_task: creates the task of an item of a plan, unless the item has a run.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -1,10 +1,10 @@
 --[[
-memory/get_recorder_settings: reads what the leader records of events, and how far it has come; shard 0 only.
+work_history/get_settings: reads what the leader records of events, and how far it has come; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {{field, value, ...}, {shard, position, ...}, has_entries, now_ms}
-         field, value  see memory/configure_recorder
+         field, value  see work_history/configure
          has_entries   1 when memory holds an entry
 ]]
 --- @include lib/clock

@@ -1,5 +1,5 @@
 --[[
-tasks/add_agent_totals: adds runs to the totals of agents, each run once; shard 0 only.
+agents/add_totals: adds runs to the totals of agents, each run once; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 

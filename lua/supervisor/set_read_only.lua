@@ -1,5 +1,5 @@
 --[[
-tasks/set_read_only: makes a shard read-only, so that it takes and starts no new work, or ends that.
+supervisor/set_read_only: makes a shard read-only, so that it takes and starts no new work, or ends that.
 
 KEYS[1]  root      prefix of every key of the shard
 
