@@ -193,8 +193,7 @@ class FleetStore:
                 f"Topology and overrides would take {len(value):,} bytes in the consensus store, "
                 f"which keeps {VALUE_BYTES_MAX:,}. Move long texts into the code of the agents."
             )
-        result = await self._write("settings", value, version)
-        return result.written
+        return (await self._write("settings", value, version)).written
 
     async def _read(self, name: str) -> Register:
         return await self.run(lambda store: store.read(self.key(name), timeout_s=self.timeout_s))

@@ -20,7 +20,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.claim_next import claim_next, from_token
-from coordq.work.claims.model import check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.claims.model import HeldClaim, check_lease, claim_lost, dump_result, make_claimant
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.coordination.memory.api import AsyncMemoryAPI
     from coordq.coordination.memory.model import MemoryEntry
-    from coordq.work.claims.model import HeldClaim
 
 COUNTED_MS: Final = 600_000
 """For so long Redis knows that a run was added to its agent's totals."""

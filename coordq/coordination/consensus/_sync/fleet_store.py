@@ -192,8 +192,7 @@ class FleetStore:
                 f"Topology and overrides would take {len(value):,} bytes in the consensus store, "
                 f"which keeps {VALUE_BYTES_MAX:,}. Move long texts into the code of the agents."
             )
-        result = self._write("settings", value, version)
-        return result.written
+        return (self._write("settings", value, version)).written
 
     def _read(self, name: str) -> Register:
         return self.run(lambda store: store.read(self.key(name), timeout_s=self.timeout_s))

@@ -79,6 +79,8 @@ ROUTES_MAX: Final = 16
 """Routes per queue in one claim. Each costs the script a lookup, and may wake other claimants."""
 IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
+ACTIVE_MS: Final = 60_000
+"""For so long after it has asked for a task, a claimant counts as active."""
 RECLAIM_MAX: Final = 100
 """As many expired leases as tasks/list_ready_routes looks at."""
 FULL_DELAY_MS: Final = 1000
@@ -89,8 +91,6 @@ ROUNDS_MAX: Final = 100
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
-
-ACTIVE_MS: Final = 60_000
 
 
 def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> HeldClaim | None:
