@@ -97,7 +97,7 @@ class BreakerMachine(RuleBasedStateMachine):
     def trip(self) -> None:
         """Report enough failures to open the breaker."""
         amount = self.model.thresholds.min_calls + self.model.thresholds.failures
-        self.report(0, amount + self.model.window()[0], 0)
+        self.report(0, amount + self.model.window()[0])
 
     @precondition(lambda self: self.model.state == "open" and not self.model.forced)
     @rule()
