@@ -7,8 +7,9 @@ from importlib.util import find_spec
 from typing import ClassVar, Final
 
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, log_unreadable
-from coordq.coordination.memory.work_history.recorder_settings import get_settings
+from coordq.coordination.memory.work_history.recorder_settings import get_settings, record
 from coordq.coordination.plans.memory_entry import read_plan_entry
+from coordq.coordination.plans.replication.storage import list_plans
 from coordq.errors import is_error
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
 
@@ -25,8 +26,6 @@ class PlanSnapshotter(LeaderService):
         """Take the snapshots that are due; none without the extra `plans`."""
         if find_spec("loro") is None:
             return CHECK_S
-        from coordq.coordination.plans.replication.storage import list_plans
-
         settings = await term.run(get_settings())
         cursor = settings.cursors.get(b"plans", b"")
         since_ms = count_or_zero(cursor)
@@ -39,8 +38,6 @@ class PlanSnapshotter(LeaderService):
         return CHECK_S
 
     async def _take(self, term: LeadershipTerm, plans: list[str], cursor: bytes, ms: int) -> None:
-        from coordq.coordination.memory.work_history.recorder_settings import record
-
         for name in plans:
             try:
                 entry = await asyncio.to_thread(await read_plan_entry(term.engine, name))

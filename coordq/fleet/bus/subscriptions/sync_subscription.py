@@ -169,10 +169,8 @@ class Subscription(APIBase):
     def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
         """Keeps a message for another visibility timeout. False: another consumer has it."""
         entry = prefetched.entry
-        if (
-            self._engine.run(extend_visibility(entry.shard, self._buffer.consumer, [entry.given]))
-            == 0
-        ):
+        call = extend_visibility(entry.shard, self._buffer.consumer, [entry.given])
+        if self._engine.run(call) == 0:
             return False
         entry.since = monotonic()
         return True
