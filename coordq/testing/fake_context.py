@@ -142,9 +142,9 @@ class _Recorder:
             name, args, _ = name.flow_item(args)
         task_id, results = child_id(claim.id, child.key), self._results
         if task_id not in self._digests:
-            self._digests[task_id] = spawn_digest(child.task, child.args)
+            self._digests[task_id] = spawn_digest(child)
             self.spawned.append((name, args))
-        elif self._digests[task_id] != spawn_digest(child.task, child.args):
+        elif self._digests[task_id] != spawn_digest(child):
             raise key_reused(child, task_id)
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id

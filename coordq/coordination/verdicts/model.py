@@ -19,12 +19,10 @@ from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeLis
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
 from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge
 from coordq.work.tasks import ambiguous_values
-from coordq.work.tasks.builtin_names import VERDICT
+from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
 from coordq.work.tasks.payload import dump_args
 
-HEADER: Final = "coordq-quorum"
-"""The header of a `coordq.verdict` task that names the judges' task and the quorum."""
 TIMEOUT_MAX_S: Final = 86400
 _SHORTEST_S: Final = {"timeout": 0.01, "view_timeout": 0.01, "grace": 0}
 JSON_BYTES_MAX: Final = 200 * 1024
@@ -127,12 +125,12 @@ class Quorum:
 
 def write_header(task: str, quorum: Quorum) -> dict[str, str]:
     """Returns the header that asks for a verdict on a task."""
-    return {HEADER: json.dumps({"task": task, **quorum.to_json()}, separators=(",", ":"))}
+    return {VERDICT_HEADER: json.dumps({"task": task, **quorum.to_json()}, separators=(",", ":"))}
 
 
 def read_header(headers: Mapping[str, str]) -> tuple[str, Quorum]:
     """Returns the judges' task and the quorum. Raises InvalidInput."""
-    values = parse_object(headers.get(HEADER, ""))
+    values = parse_object(headers.get(VERDICT_HEADER, ""))
     if "task" not in values:
         raise InvalidOption(
             "This task asks for no verdict: enqueue it with client.verdicts.enqueue.",

@@ -280,9 +280,7 @@ class DurableContext:
 
         waits, site = self._waits_of_run(), find_call_site()
         counter = waits.counter(SPAWN)
-        number = counter.count(
-            site, spawn_digest(child.task, child.args), may_skip=waits.state_was_read
-        )
+        number = counter.count(site, spawn_digest(child), may_skip=waits.state_was_read)
         if waits.state_was_read and (first := counter.equal_earlier_round(site)):
             key = waits.key_for_flow_end(f"{SPAWN}.{first}")
             raise InvalidInput(

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pydantic_core import to_json
 
 from coordq.base.ids import shard_of
+from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
+from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 
 if TYPE_CHECKING:
     from coordq.work.handlers.durable_context import SpawnRequest
@@ -31,7 +33,7 @@ def as_spawn(
     and TaskCancelled when the parent is being cancelled.
     """
     mode = ("d" if child.detached else "a") + ("!" if strict else "")
-    request = f"{claim_key} {task_id} {mode} {spawn_digest(child.task, child.args)} {child.key}"
+    request = f"{claim_key} {task_id} {mode} {spawn_digest(child)} {child.key}"
     parent = claim_key.partition("|")[0]
 
     def read(reply: Any) -> T:
@@ -80,14 +82,22 @@ def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
     )
 
 
-def spawn_digest(task: Any, args: Mapping[str, Any] | None) -> str:
+def spawn_digest(child: SpawnRequest) -> str:
     """A digest of the child's name and arguments that is the same in every process."""
-    name = task if isinstance(task, str) else getattr(task, "name", None)
     try:
-        text = _canonical([name, args or {}])
+        text = _canonical([_name_of(child), child.args or {}])
     except (ValueError, RecursionError):
         text = b""  # making the task refuses them, and says why
     return hashlib.blake2b(text, digest_size=12).hexdigest()
+
+
+def _name_of(child: SpawnRequest) -> object:
+    """The name of a child. All verdicts have the same, so they add that of the judges' task."""
+    name = child.task if isinstance(child.task, str) else getattr(child.task, "name", None)
+    headers = child.options.get("headers")
+    if name == VERDICT and isinstance(headers, Mapping):
+        return name, parse_object(str(headers.get(VERDICT_HEADER))).get("task")
+    return name
 
 
 def _canonical(value: Any) -> bytes:

@@ -14,5 +14,7 @@ SYNTHESIZE: Final = "coordq.synthesize"
 """Compares the answers of several tasks."""
 VERDICT: Final = "coordq.verdict"
 """Asks judges to decide another task, and collects their signatures."""
+VERDICT_HEADER: Final = "coordq-quorum"
+"""The header of such a task: JSON with the name of the judges' `task`, and the quorum."""
 BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT)
 """Tasks that every worker can run, whatever handlers it has loaded."""

@@ -12,6 +12,7 @@ import pytest
 from coordq import Client
 from coordq.errors import QueueFull, StaleClaim, TaskCancelled
 from coordq.work.flows import calls
+from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import keep_tasks, spawn_digest
 from coordq.work.tasks.calls.claim import Claim
 from tests.raising import raises_code
@@ -68,7 +69,9 @@ def test_equal_sets_are_equal_arguments() -> None:
     """Another process iterates over a set in another order. The order of a list counts."""
 
     def digest(value: Any) -> str:
-        return spawn_digest("t", {"v": value})
+        return spawn_digest(
+            SpawnRequest("t", {"v": value}, key="", has_key=False, after=(), options={})
+        )
 
     assert digest({0, 8}) == digest({8} | {0})
     assert digest([0, 8]) != digest([8, 0])
