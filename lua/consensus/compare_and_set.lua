@@ -13,14 +13,19 @@ Returns  {refusal, data}
 
 A repeated call finds a later version and writes nothing. The data holds the ids of the latest writes, by which the
 caller recognizes its own. A register is never removed, so that no version comes back.
+
+A full Redis still takes small data for a register that exists, so that a backlog of tasks ends no leader's term.
 ]]
 --- @include lib/single_server
+local SMALL_BYTES = 2048
 local refusal = ARGV[1] == '1' and why_unsafe()
 if refusal then return { refusal, '' } end
 local key = KEYS[1] .. 'register:' .. ARGV[2]
 if (redis.call('HGET', key, 'version') or '0') ~= ARGV[3] then
   return { '', redis.call('HGET', key, 'data') or '' }
 end
+-- first, as Redis allows it at maxmemory
+if ARGV[3] ~= '0' and #ARGV[4] <= SMALL_BYTES then redis.call('PERSIST', key) end
 redis.call('ZADD', KEYS[1] .. 'registers', 0, ARGV[2])
 redis.call('HSET', key, 'version', string.format('%.0f', tonumber(ARGV[3]) + 1), 'data', ARGV[4])
 return { '', ARGV[4] }

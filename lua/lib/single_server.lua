@@ -1,12 +1,12 @@
 --[[
-lib/single_server: finds out whether a failover or a restart of this server could undo a write.
+lib/single_server: finds out whether a failover, a restart or eviction could undo a write to this server.
 
 Scripts ask in each call, because a server can gain a replica, or restart with other settings, at any time.
 ]]
 -- Returns why this server cannot keep decisions, or nil if it is alone and persistent.
 local function why_unsafe()
   local info = ''
-  for _, section in ipairs({ 'cluster', 'replication', 'persistence' }) do
+  for _, section in ipairs({ 'cluster', 'replication', 'persistence', 'memory' }) do
     local ok, text = pcall(redis.call, 'INFO', section)
     if not ok then return 'it does not allow INFO' end
     info = info .. text
@@ -20,5 +20,6 @@ local function why_unsafe()
   if not ok then return 'it does not allow PUBSUB NUMSUB' end
   if sentinels[2] > 0 then return 'a Sentinel monitors it' end
   if not has('aof_enabled:1') then return 'it runs without `appendonly yes`' end
+  if not (has('maxmemory:0') or has('maxmemory_policy:noeviction')) then return 'it deletes keys when it is full' end
   return nil
 end

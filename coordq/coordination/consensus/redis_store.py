@@ -79,8 +79,8 @@ class RedisStore:
     def _unsafe(self, reason: str) -> UnsafeServer:
         return UnsafeServer(
             f"The Redis at {self._address.shown} cannot be the consensus store, because {reason}: "
-            "a failover or a restart could undo a decision. Set COORDQ_CONSENSUS to an etcd "
-            "cluster (etcd://a,b,c), or use a single server with `appendonly yes`.",
+            "it could lose a decision. Set COORDQ_CONSENSUS to an etcd cluster (etcd://a,b,c), or "
+            "use a single server with `appendonly yes` and `maxmemory-policy noeviction`.",
             url=self._address.shown,
         )
 

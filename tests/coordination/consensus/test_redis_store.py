@@ -18,7 +18,7 @@ from coordq.coordination.consensus.model import KEPT_WRITE_IDS
 from coordq.coordination.consensus.redis_store import PAGE_KEYS
 from coordq.engine import keys
 from coordq.engine.schema import read_info
-from coordq.errors import NoMajority, OutcomeUnknown, UnsafeServer
+from coordq.errors import NoMajority, OutcomeUnknown, RedisFull, UnsafeServer
 from tests.coordination.consensus.stores import LONG_S, SHORT_S, new_write, opened, put
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
@@ -73,6 +73,33 @@ def test_a_server_that_restarts_without_its_file_is_refused(new_server: NewServe
 
         with pytest.raises(UnsafeServer, match="without `appendonly yes`"):
             client.consensus.with_timeout(LONG_S).get("k")
+
+
+def test_a_server_that_begins_to_evict_keys_is_refused(new_server: NewServer) -> None:
+    """Without the register of an election, a second leader would be elected at once."""
+    server = new_server(appendonly="yes", maxmemory_policy="allkeys-lru")
+    with coordq.connect(server.url) as client:
+        client.consensus.set("k", 1)
+        server.config(maxmemory="1gb")
+
+        with pytest.raises(UnsafeServer, match="deletes keys when it is full"):
+            client.consensus.set("k", 2)
+
+
+def test_elections_go_on_while_redis_is_full(new_server: NewServer) -> None:
+    """A backlog of tasks must not depose the leader that could work it off. New data is refused."""
+    server = new_server(appendonly="yes")
+    with coordq.connect(server.url) as client:
+        client.consensus.set("k", 1)
+        with client.consensus.lead("job") as first:
+            server.config(maxmemory="1")
+
+        with client.consensus.lead("job") as second:
+            assert second.epoch > first.epoch
+        with pytest.raises(RedisFull):
+            client.consensus.set("new", 1)
+        with pytest.raises(RedisFull):
+            client.consensus.set("k", "x" * 5000)
 
 
 async def test_a_server_that_a_sentinel_monitors_is_refused(new_server: NewServer) -> None:
