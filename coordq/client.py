@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base import features, settings
 from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import ClientClosed
 from coordq.work.tasks import arguments
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ class AsyncClient:
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
+        self._is_closed = False
 
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 
@@ -104,6 +106,11 @@ class AsyncClient:
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *features.CLIENT_ATTRIBUTES})
+
+    def _check_open(self) -> None:
+        """Raises ClientClosed, so that no API opens connections that nothing would close."""
+        if self._is_closed:
+            raise ClientClosed("The client is closed. Connect again.")
 
     def _fleet_store(self) -> FleetStore | None:
         """Returns the fleet's settings in etcd; None if no etcd is configured."""
@@ -147,6 +154,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        self._is_closed = True
         for attribute, method in features.ON_CLOSE:
             if attribute in vars(self):
                 await getattr(vars(self)[attribute], method)()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base import features, settings
 from coordq.engine.sync_engine import Engine
+from coordq.errors import ClientClosed
 from coordq.work.tasks import arguments
 
 if TYPE_CHECKING:
@@ -92,6 +93,7 @@ class Client:
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
+        self._is_closed = False
 
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 
@@ -103,6 +105,11 @@ class Client:
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *features.CLIENT_ATTRIBUTES})
+
+    def _check_open(self) -> None:
+        """Raises ClientClosed, so that no API opens connections that nothing would close."""
+        if self._is_closed:
+            raise ClientClosed("The client is closed. Connect again.")
 
     def _fleet_store(self) -> FleetStore | None:
         """Returns the fleet's settings in etcd; None if no etcd is configured."""
@@ -146,6 +153,7 @@ class Client:
 
     def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        self._is_closed = True
         for attribute, method in features.ON_CLOSE:
             if attribute in vars(self):
                 getattr(vars(self)[attribute], method)()

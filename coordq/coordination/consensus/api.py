@@ -275,7 +275,8 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
 
     @classmethod
     def for_client(cls, client: AsyncClient) -> Self:
-        """Builds this API as an attribute of a client."""
+        """Builds this API as an attribute of a client. Raises ClientClosed."""
+        client._check_open()  # noqa: SLF001 - not for users
         return cls(client.consensus_url, client.engine.address)
 
     async def close(self) -> None:

@@ -46,7 +46,8 @@ class AsyncGossipAPI:
 
     @classmethod
     def for_client(cls, client: AsyncClient) -> Self:
-        """Builds this API as an attribute of a client."""
+        """Builds this API as an attribute of a client. Raises ClientClosed."""
+        client._check_open()  # noqa: SLF001 - not for users
         return cls(client.engine.address, client.gossip_seeds)
 
     async def join(self) -> str:

@@ -266,7 +266,8 @@ class ConsensusAPI(ConsensusGroup):
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
-        """Builds this API as an attribute of a client."""
+        """Builds this API as an attribute of a client. Raises ClientClosed."""
+        client._check_open()  # noqa: SLF001 - not for users
         return cls(client.consensus_url, client.engine.address)
 
     def close(self) -> None:

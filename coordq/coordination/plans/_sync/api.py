@@ -38,7 +38,8 @@ class PlansAPI(APIBase):
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
-        """Builds this API as an attribute of a client."""
+        """Builds this API as an attribute of a client. Raises ClientClosed."""
+        client._check_open()  # noqa: SLF001 - not for users
         return cls(client.engine, client)
 
     def _open_plans(self) -> OpenPlans:
