@@ -11,13 +11,15 @@ import json
 import logging
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coordq.engine import keys
-from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import CoordqError
 from coordq.work.worker.ipc import Message, parse
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
 
 COMMAND_TTL_MS: Final = 60_000
 BLOCK_S: Final = 20.0
