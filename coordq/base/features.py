@@ -7,6 +7,9 @@ uses, and `work` and `fleet` run without the folders `coordination` and `integra
 
 from __future__ import annotations
 
+import logging  # noqa: F401 - for the order of fork hooks, see below
+import os
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib import import_module
@@ -14,6 +17,13 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 _OPTIONAL_FOLDERS: Final = ("coordq.coordination", "coordq.integrations")
+
+# A fork waits for `load`: the child would hang on a module that another thread was importing. Hooks
+# run in reverse order, so this one runs before `logging` takes its lock, which an import may need.
+_loading: Final = threading.RLock()
+os.register_at_fork(
+    before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,7 +178,8 @@ def is_installed(name: str) -> bool:
 def load(path: str) -> Any:
     """Imports the object that is named as "module:attribute"."""
     module, _, attribute = path.partition(":")
-    return getattr(import_module(module), attribute)
+    with _loading:
+        return getattr(import_module(module), attribute)
 
 
 def load_part(name: str) -> Any:
