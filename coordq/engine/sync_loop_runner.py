@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.sync_concurrency import result_of
@@ -18,6 +18,31 @@ from coordq.errors import ClientClosed
 R = TypeVar("R")
 STOP_LATER_S: Final = 3.0
 """Time for the values of a collected `LoopLocal` to close themselves."""
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    """Runs each blocking call, such as a name lookup, in a new thread.
+
+    Python's thread pools refuse work once the main thread has returned, although other threads may
+    use the client for much longer.
+    """
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Any, func: Callable[..., R], *args: object
+    ) -> asyncio.Future[R]:
+        if executor is not None:
+            return super().run_in_executor(executor, func, *args)
+        future: Future[R] = Future()
+
+        def call() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(func(*args))
+                except BaseException as error:  # noqa: BLE001 - the caller gets it
+                    future.set_exception(error)
+
+        BackgroundTasks.start_thread(call, name="coordq-call")
+        return asyncio.wrap_future(future, loop=self)
 
 
 class LoopThread:
@@ -36,7 +61,7 @@ class LoopThread:
                 raise ClientClosed("The client is closed. Connect again.")
             if self._running is None:
                 # A forked child would share an epoll set, and could remove our sockets from it.
-                loop = asyncio.SelectorEventLoop(selectors.PollSelector())
+                loop = _EventLoop(selectors.PollSelector())
                 thread = BackgroundTasks.start_thread(self._serve, loop, name="coordq-loop")
                 self._running = loop, thread
             return asyncio.run_coroutine_threadsafe(_call(work), self._running[0])

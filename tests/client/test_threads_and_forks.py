@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import get_context
 
@@ -12,6 +15,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.errors import InvalidOption, is_error
+from tests.servers import Server
 from tests.work.manual_worker import claim_task, succeed
 
 pytestmark = pytest.mark.filterwarnings(
@@ -72,6 +76,56 @@ def test_a_client_works_on_both_sides_of_a_fork(client: Client) -> None:
 
     assert [child.exitcode for child in children] == [0, 0, 0]
     assert client.queues.get("default").ready == 401
+
+
+FORK_DURING_FIRST_USE = """
+import os, signal, sys, threading, coordq
+client = coordq.connect(sys.argv[1])
+importing, forking = threading.Event(), threading.Event()
+
+def pause_import(event, _):
+    if event == "import" and threading.current_thread() is not threading.main_thread():
+        importing.set()
+        forking.wait()
+
+sys.addaudithook(pause_import)
+os.register_at_fork(before=forking.set)
+threading.Thread(target=lambda: client.tasks).start()
+importing.wait()
+if os.fork() == 0:
+    signal.alarm(30)
+    client.tasks.enqueue("job")
+    os._exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> None:
+    """The child would wait for ever for an import that a thread of its parent had begun."""
+    subprocess.run([sys.executable, "-c", FORK_DURING_FIRST_USE, url], timeout=120, check=True)
+
+
+OUTLIVE_MAIN_THREAD = """
+import sys, threading, coordq
+
+def work():
+    threading.main_thread().join()
+    with coordq.connect(sys.argv[1]) as client:
+        print(client.consensus.set("k", 1).version)
+
+threading.Thread(target=work).start()
+"""
+
+
+@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 may start no threads by then")
+def test_a_thread_can_use_consensus_after_the_main_thread(
+    new_server: Callable[..., Server],
+) -> None:
+    """Many programs only start their threads, and Python then shuts its thread pools down."""
+    command = [sys.executable, "-c", OUTLIVE_MAIN_THREAD, new_server(appendonly="yes").url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    assert (done.stdout, done.stderr) == ("1\n", "")
 
 
 def test_forked_processes_generate_different_ids() -> None:
