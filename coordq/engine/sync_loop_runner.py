@@ -27,7 +27,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     use the client for much longer.
     """
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor(
         self, executor: Any, func: Callable[..., R], *args: object
     ) -> asyncio.Future[R]:
         if executor is not None:

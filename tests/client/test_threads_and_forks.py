@@ -107,10 +107,11 @@ def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> Non
 
 OUTLIVE_MAIN_THREAD = """
 import sys, threading, coordq
+client = coordq.connect(sys.argv[1])
 
 def work():
     threading.main_thread().join()
-    with coordq.connect(sys.argv[1]) as client:
+    with client:
         print(client.consensus.set("k", 1).version)
 
 threading.Thread(target=work).start()
