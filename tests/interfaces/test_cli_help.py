@@ -108,11 +108,20 @@ def test_the_command_line_stays_small() -> None:
 
 @pytest.mark.parametrize(
     ("words", "meant"),
-    [("logs", "task logs"), ("limit", "queue limit"), ("beat", "supervisor")],
+    [
+        ("logs", "task logs"),
+        ("limit", "queue limit"),
+        ("beat", "supervisor"),
+        ("verdicts show", "judges"),
+        ("task list", "coordq list"),
+        ("agent find", "agent list"),
+        ("schedule rm", "delete"),
+        ("status", "fleet status"),
+    ],
 )
 def test_a_command_in_another_place_is_suggested(shell: Shell, words: str, meant: str) -> None:
     """Users of kubectl and Celery try the names that they know."""
-    assert f"did you mean {meant!r}?" in shell(words).stderr
+    assert f"did you mean {meant!r}?" in shell(*words.split()).stderr
 
 
 def test_every_flag_is_set_by_a_variable_of_its_name(shell: Shell) -> None:

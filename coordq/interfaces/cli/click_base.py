@@ -19,8 +19,24 @@ _INSTEAD_OF_CELERY: Final = {
     "purge": "queue purge",
     "revoke": "cancel",
 }
-_INSTEAD_IN_GROUP: Final = {("memory", "list"): "memory search"}
-"""For a command that other groups have, and this one has under a name that is not similar."""
+_INSTEAD_IN_GROUP: Final = {
+    ("agent", "find"): "agent list",
+    ("bus", "topics"): "bus list",
+    ("consensus", "members"): "consensus status",
+    ("coordq", "dead"): "queue dead-letter",
+    ("coordq", "dlq"): "queue dead-letter",
+    ("coordq", "verdicts"): "judges",
+    ("coordq", "version"): "--version",
+    ("memory", "list"): "memory search",
+    ("plan", "milestones"): "plan show",
+    **{
+        ("task", name): f"coordq {name}"
+        for name in ("enqueue", "list", "show", "result", "why", "cancel", "retry")
+    },
+}
+"""For a command that people expect in a group, and that has another name or place."""
+_SYNONYMS: Final = {"dead": "dead-letter", "rm": "delete", "status": "show"}
+"""For every group that has the second name."""
 
 
 def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -115,6 +131,8 @@ class CLIGroup(click.Group):
         """The command that does what `name` suggests: under another name, or in a subgroup."""
         if ctx.parent is None and name in _INSTEAD_OF_CELERY:
             return _INSTEAD_OF_CELERY[name]
+        if ctx.parent is not None and _SYNONYMS.get(name) in self.list_commands(ctx):
+            return _SYNONYMS[name]
         below = (path for path, _ in all_commands(self) if path.endswith(f" {name}"))
         return _INSTEAD_IN_GROUP.get((self.name or "", name)) or next(below, None)
 
