@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Type
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
+from coordq.work.tasks.options import NAMES
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
@@ -283,7 +284,15 @@ class TaskFunction(Generic[P, R]):
         return tasks_api
 
     def _make_task(self, args: Any, kwargs: Any, *, deferred: Collection[str] = ()) -> OutgoingTask:
-        arguments = self.handler.signature.bind(args, kwargs, deferred=deferred)
+        signature = self.handler.signature
+        try:
+            arguments = signature.bind(args, kwargs, deferred=deferred)
+        except InvalidArguments as error:
+            name = error.facts.get("parameter")
+            if name not in NAMES or name not in kwargs or name in signature.parameters:
+                raise
+            advice = f"For the option, write {self.__name__}.options({name}=...).enqueue(...)."
+            raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
         task = OutgoingTask(self.name, arguments, dict(self._options))
         self.handler.hooks.before_enqueue(task)
         return task

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidArguments, InvalidInput
 from coordq.testing import FakeContext
 
 agent = Agent("shop")
@@ -35,6 +35,14 @@ def test_methods_of_celery_name_their_counterpart(name: str, advice: str) -> Non
     """They stay missing attributes, and a task can still be copied."""
     with pytest.raises(AttributeError, match=re.escape(advice)):
         getattr(copy.copy(charge), name)
+
+
+def test_an_option_among_the_arguments_points_to_options() -> None:
+    """`client.tasks.enqueue` takes options as keywords, so people try that here too."""
+    mistake: dict[str, Any] = {"priority": "high"}
+
+    with pytest.raises(InvalidArguments, match=re.escape("charge.options(priority=...)")):
+        charge.item(1, **mistake)
 
 
 @pytest.mark.parametrize(
