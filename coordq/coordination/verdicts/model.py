@@ -246,11 +246,12 @@ class VerdictRequest:
         certificate = Certificate.decode(encoded, judge_list)
         certificate.verify(judge_list)
         decision = certificate.decision
+        modes = f"the quorum has agree={self.quorum.agree!r}, but the judges used {decision.mode!r}"
         for matches, problem in (
             (decision.task == self.task, "is for another task"),
             (self.arguments in (None, decision.arguments), "is for other arguments"),
             (task_id in (None, decision.request_id), "is for another task id"),
-            (decision.mode == self.quorum.agree, "is for another mode of agreement"),
+            (decision.mode == self.quorum.agree, f"is for another mode of agreement: {modes}"),
             (decision.faults >= (self.quorum.faults or judge_list.faults), "has too few judges"),
             (is_answer(certificate.value), "has no answer"),
         ):

@@ -241,7 +241,7 @@ def test_a_certificate_answers_one_request(group: JudgeGroup) -> None:
     for given, task, args, quorum, words in [
         (verdict, "draw", HI, Quorum(), "another task"),
         (verdict, "shout", {"text": "ho"}, Quorum(), "other arguments"),
-        (verdict, "shout", HI, Quorum(agree="judge"), "another mode"),
+        (verdict, "shout", HI, Quorum(agree="judge"), "another mode.*agree='judge'.*used 'equal'"),
         (verdict, "shout", HI, Quorum(faults=2), "too few judges"),
         (forged, "shout", HI, Quorum(), "lacks the votes"),
     ]:
