@@ -1,6 +1,6 @@
 """Releases messages in causal order: a message waits until its predecessors were released.
 
-The rule is that of Birman, Schiper and Stephenson (1991), see `causal_clock.py`. Each waiting
+The rule is that of Birman, Schiper and Stephenson (1991), see `clock.py`. Each waiting
 message watches one missing predecessor at a time, so that an arrival concerns only the messages
 that wait for it. A predecessor that does not come is given up when the caller knows that it is lost
 (`give_up_missing`), after a time (`release_expired`), or when too many messages wait.
