@@ -270,7 +270,8 @@ class Engine:
         try:
             return idle.pop()
         except IndexError:
-            return self._connect(shard, refresh=refresh)
+            pass  # connecting here would put this error at the top of every traceback
+        return self._connect(shard, refresh=refresh)
 
     def _connect(self, shard: int, *, refresh: bool) -> ServerConnection:
         if self._closed:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
 from datetime import timedelta
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from coordq.base.durations import parse_duration
 from coordq.base.json_fields import JSONFields, parse_object, read_json
@@ -22,6 +22,10 @@ from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
 from coordq.work.tasks.payload import dump_args
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.task_function import TaskFunction
+
 
 TIMEOUT_MAX_S: Final = 86400
 _SHORTEST_S: Final = {"timeout": 0.01, "view_timeout": 0.01, "grace": 0}
@@ -72,7 +76,9 @@ class Quorum:
                 )
             object.__setattr__(self, name, seconds)
 
-    def as_task(self, name: str, /, **options: Any) -> tuple[str, dict[str, Any]]:
+    def as_task(
+        self, task: str | TaskFunction[Any, Any], /, **options: Any
+    ) -> tuple[str, dict[str, Any]]:
         """Returns the name and the options of a task that asks this quorum for a verdict.
 
         Use them for flow steps, schedules and `ctx.spawn`, with the arguments of the judges' task:
@@ -81,14 +87,14 @@ class Quorum:
             flow.task(name, {"patch": "fix-7"}, key="review", **options)
 
         Args:
-            name: The task that the judges run.
+            task: The task that the judges run: its name, or its function.
             **options: Options of `coordq.TaskOptions`, except `role` and `capabilities`.
 
         Raises:
             InvalidInput: The name or an option is invalid.
 
         """
-        check_name("task", name)
+        name = check_name("task", getattr(task, "name", task))
         checked = DEFAULTS.merge(**{key: options[key] for key in options.keys() & NAMES})
         if checked.role or checked.capabilities:
             raise InvalidOption(

@@ -47,7 +47,7 @@ def isolated() -> str:
 
 @agent.task
 async def delegate(ctx: Context) -> dict:
-    name, options = Quorum().as_task("shout")
+    name, options = Quorum().as_task(shout)
     return await ctx.wait_for(await ctx.spawn(name, {"text": "hi"}, **options))
 
 @agent.task

@@ -37,6 +37,7 @@ from coordq.work.tasks.results.completion import result_of
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
+    from coordq.work.handlers.task_function import TaskFunction
 
 LIST_VALID_S: Final = 1.0
 
@@ -80,7 +81,7 @@ class VerdictsAPI(APIBase):
 
     def enqueue(
         self,
-        name: str,
+        task: str | TaskFunction[Any, Any],
         args: Mapping[str, Any] | None = None,
         /,
         *,
@@ -92,7 +93,7 @@ class VerdictsAPI(APIBase):
         For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
         Args:
-            name: The task that the judges run.
+            task: The task that the judges run: its name, or its function.
             args: Its arguments, at most 200 KiB of JSON.
             quorum: Which judges decide, and how. Default: `Quorum()`.
             **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.
@@ -107,11 +108,11 @@ class VerdictsAPI(APIBase):
         """
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
-        task, options = quorum.as_task(name, **options)
+        name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = self.trusted_list(quorum.group)
         choose_judges(judge_list, {}, request_id="", faults=quorum.faults)  # refuses too few
-        return VerdictHandle(self._tasks.enqueue(task, args, **options), self, request)
+        return VerdictHandle(self._tasks.enqueue(name, args, **options), self, request)
 
     def get(self, task_id: str) -> Verdict:
         """Returns the verdict of a task, for an hour also with the dissent that came late.
