@@ -215,6 +215,7 @@ def start_tailer(url: str, namespace: str, path: Path) -> subprocess.Popen[bytes
     return subprocess.Popen(command, env=process_tree.environment())
 
 
+@pytest.mark.integration
 def test_a_tailer_reads_to_the_end(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """After SIGTERM it first reads what is left, so the last events are never missing."""
     path = tmp_path / "tail-0.journal"
@@ -238,6 +239,7 @@ def freeze(tailer: subprocess.Popen[bytes], client: Client) -> None:
         client.engine.execute(0, "PING")
 
 
+@pytest.mark.integration
 def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """The stream is trimmed: a late reader must not take the rest for the whole."""
     path = tmp_path / "tail-0.journal"

@@ -42,6 +42,7 @@ async def use(client: AsyncClient) -> None:
         await waiting
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("threads", [1, 3])
 def test_loops_share_a_client(shared: AsyncClient, own_server: Server, threads: int) -> None:
     """Flask and Django run each async view on a new loop, which must leave no connection open."""

@@ -72,6 +72,7 @@ def test_a_unique_key_has_one_task_whoever_makes_it(client: Client) -> None:
         client.tasks.enqueue("nobody-runs-this", unique="one", id=new_id(shard_of(holder) ^ 1))
 
 
+@pytest.mark.long
 def test_one_at_a_time_holds_for_tasks_flows_and_schedules(client: Client) -> None:
     """Each of them has another rule for its shard."""
     flow = Flow("limited")
@@ -88,6 +89,7 @@ def test_one_at_a_time_holds_for_tasks_flows_and_schedules(client: Client) -> No
     assert all(first[1] <= second[0] for first, second in pairwise(sorted(spans)))
 
 
+@pytest.mark.long
 def test_a_burst_ends_after_the_waits_across_shards(client: Client) -> None:
     """A message that is on its way counts as work."""
     ids = [client.tasks.enqueue("span").id for _ in range(4)]
@@ -116,6 +118,7 @@ def test_a_spawn_after_others_refuses_what_cannot_be(client: Client) -> None:
     assert [one.result(0) for one in parents] == [*["task-not-found"] * 2, "invalid-option"]
 
 
+@pytest.mark.long
 def test_a_retried_flow_waits_again_for_tasks_outside_it(client: Client) -> None:
     """One of the flows shares the shard of the task; half are retried after it has ended."""
     outside = client.tasks.enqueue("span", delay=3600)
@@ -135,6 +138,7 @@ def test_a_retried_flow_waits_again_for_tasks_outside_it(client: Client) -> None
     assert [client.flows.get(one).state for one in ids] == ["succeeded"] * 8
 
 
+@pytest.mark.long
 def test_a_backlog_of_one_lets_all_through_in_turn(client: Client) -> None:
     """The only place moves between the shards of a client's tasks and of spawned ones."""
     client.queues.set("default", max_backlog=1)

@@ -63,6 +63,7 @@ def test_subfolders_belong_to_their_project(home: Path, file: str) -> None:
     assert url_in(home / "one/shop/src") == url_in(home / "one/shop") == before
 
 
+@pytest.mark.long
 def test_producer_worker_and_handler_name_the_same_server(home: Path) -> None:
     """The printed URL works from any folder, and a handler's `chdir` does not leave the project."""
     project = home / "one/shop"

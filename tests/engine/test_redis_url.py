@@ -250,6 +250,7 @@ PASSWORDS = st.lists(st.sampled_from([*"#/?@:&=[]", "123", SECRET]), min_size=1)
 PASSWORD_PLACES = ("redis://:{}@db/0", "redis://user:{}@db:1", "redis://db:1?password={}x")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("place", [*PASSWORD_PLACES, "redis+cluster://:{}@db"])
 @given(PASSWORDS)
 def test_no_password_leads_to_another_server_or_is_shown(place: str, password: str) -> None:

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.integration
 PROGRAM = [sys.executable, str(Path(__file__).parents[2] / "docs/examples/team/team.py")]
 
 
+@pytest.mark.long
 def test_the_team_does_better_with_memory(tmp_path: Path, redis_url: str) -> None:
     """No offline edit is lost unreported, and the lesson came out of a search."""
     subprocess.run([*PROGRAM, "--url", redis_url, "--report", tmp_path / "report"], check=True)
@@ -42,6 +43,7 @@ def test_the_team_does_better_with_memory(tmp_path: Path, redis_url: str) -> Non
         assert done == {"ben", "cleo", "dan", "eve"}
 
 
+@pytest.mark.long
 def test_without_memory_the_mistake_is_repeated() -> None:
     """So it is the memory that helps. This runs as a user does, with its own Redis."""
     command = [*PROGRAM, "--no-memory"]

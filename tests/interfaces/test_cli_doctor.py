@@ -21,6 +21,7 @@ def checks(shell: Shell, *words: str) -> dict[str, dict[str, Any]]:
     return {finding["check"]: finding for finding in found}
 
 
+@pytest.mark.integration
 def test_good_server(
     new_server: Callable[..., Server], namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ def error_of(shell: Shell, command: str, path: Path) -> str:
     return " ".join(result.stderr.split())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", FILES)
 def test_hostile_files_are_refused(shell: Shell, tmp_path: Path, name: str) -> None:
     """By every command that reads the format, with the same reason."""

@@ -321,6 +321,7 @@ def test_ctrl_c_ends_top(screen: Callable[..., Screen], client: Client) -> None:
     assert "\x1b[?25h" in view.shown
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("answer", "left", "code"), [("y\n", 0, 0), ("n\n", 1, 1), ("\x03", 1, 130)]
 )

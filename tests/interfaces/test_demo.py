@@ -218,6 +218,7 @@ def test_demo_loses_no_task(tmp_path: Path, tree: Path) -> None:
     wait_until(lambda: left_behind(tmp_path) == [], what="everything to be gone")
 
 
+@pytest.mark.long
 def test_demo_without_a_terminal(tmp_path: Path, tree: Path) -> None:
     """It prints lines without colours."""
     process = start(tmp_path, "--path", str(tree), "--processes", "2")
@@ -233,6 +234,7 @@ def test_demo_without_a_terminal(tmp_path: Path, tree: Path) -> None:
     assert "0 lost" in out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_ends_its_processes(tmp_path: Path, number: int) -> None:
     """Redis, the worker and its child processes."""

@@ -88,6 +88,7 @@ def test_sentences(kind: str, detail: str, words: str) -> None:
     assert sentence(Event("1-0", 0, "x", kind, 2, 0, "q", "n", detail)) == words
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", EVENTS)
 @pytest.mark.parametrize("detail", ["", "7", "7 w1", "\x1b[31mred\nline"])
 def test_details_cannot_control_the_terminal(kind: str, detail: str) -> None:

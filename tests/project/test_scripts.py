@@ -22,6 +22,7 @@ PROGRAMS = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
     """--help may be the only documentation that a user finds."""

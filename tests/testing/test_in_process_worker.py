@@ -67,6 +67,7 @@ def any_client(request: Any, redis_url: str, namespace: str, tmp_path: Any) -> I
         yield client
 
 
+@pytest.mark.integration
 def test_a_burst_runs_what_is_ready_and_what_follows(any_client: Client) -> None:
     """When it returns, a test can assert without waiting."""
     summed, failed = total.enqueue(any_client), divide.enqueue(any_client, 0)
@@ -115,6 +116,7 @@ def test_it_leaves_the_process_as_it_was(client: Client) -> None:
     wait_until(lambda: set(threading.enumerate()) <= threads, what="the end of its threads")
 
 
+@pytest.mark.integration
 def test_it_works_in_an_async_test(redis_url: str, namespace: str) -> None:
     """An isolated task still gets its own process, although no target was loaded."""
 

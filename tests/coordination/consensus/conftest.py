@@ -30,9 +30,9 @@ def persistent_url(server_binary: Path) -> Iterator[str]:
         yield server.url
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # an idle etcd would use the processor for the rest of the run
 def etcd_url() -> Iterator[str]:
-    """A healthy etcd of three members that tests share. Use `namespace` to be alone on it."""
+    """A healthy etcd of three members for the tests of a file. Use `namespace` to be alone on it."""
     with start_cluster() as cluster:
         yield cluster.url
 

@@ -160,6 +160,7 @@ with coordq.connect_consensus(sys.argv[1] or None, namespace=sys.argv[2]) as con
 """
 
 
+@pytest.mark.integration
 def test_neither_a_fork_nor_ctrl_c_disturbs_a_term(store_url: str | None, namespace: str) -> None:
     """The child can use the client, does not lead, and does not resign for its parent."""
     python = [sys.executable, "-Wignore::DeprecationWarning"]  # about a fork beside a thread

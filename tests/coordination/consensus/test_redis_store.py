@@ -137,6 +137,7 @@ def test_it_serves_applications_only(
         assert not client.engine.execute(0, "EXISTS", keys.registers(keys.root(namespace, 0)))
 
 
+@pytest.mark.integration
 async def test_keys_are_listed_in_pages(persistent_url: str, namespace: str) -> None:
     """None is lost or repeated where a page ends."""
     names = [f"{namespace}/{number:04}" for number in range(PAGE_KEYS + 1)]
@@ -178,6 +179,7 @@ async def test_a_write_without_a_server_had_no_effect(new_server: NewServer) -> 
         assert not (await store.status(timeout_s=SHORT_S)).has_majority
 
 
+@pytest.mark.integration
 async def test_racing_clients_are_linearizable_through_kills(new_server: NewServer) -> None:
     """Four clients race for one register, while replies are lost and the server is killed."""
     server, history = new_server(appendonly="yes", appendfsync="always"), RegisterHistory()

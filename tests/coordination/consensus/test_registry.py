@@ -147,7 +147,7 @@ def test_a_group_without_a_majority_only_reads_and_recovers(
         assert [one.result().value for one in waiting] == [2, 2]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @one_store
 def test_voters_are_changed_through_the_client(
     consensus: ConsensusGroup, new_cluster: Callable[..., Any]

@@ -347,6 +347,7 @@ async def test_the_checker_catches_stale_reads(voters: Any, namespace: str) -> N
 # -- changes of voters -----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace: str) -> None:
     """Its quorum is three, so it survives one more loss. Three of seven can never do that."""
     seven = new_cluster(7)
@@ -365,6 +366,7 @@ async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace:
         assert (await put(store, namespace, b"b", 1)).written
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str) -> None:
     """A lost voter is replaced. In the long form one is added, and a running one removed."""

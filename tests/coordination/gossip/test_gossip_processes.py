@@ -79,6 +79,7 @@ def test_a_worker_without_redis_is_cut_off_and_a_killed_one_is_dead(
     assert "gossip" in events(client, "worker-dead")[-1][2]
 
 
+@pytest.mark.long
 def test_a_stopped_worker_is_dead_in_gossip_and_keeps_its_claim(
     client: Client, tmp_path: Path, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:
@@ -133,6 +134,7 @@ def test_a_fleet_has_one_member_for_each_worker_and_its_supervisor(
     wait_until(lambda: "every member answers a datagram" in shell("doctor").stdout)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["split", pytest.param("long-split", marks=pytest.mark.long)])
 def test_faults_of_the_network(tmp_path: Path, fault: str) -> None:
     """Doctor finds blocked UDP; a split of gossip alone heals, and costs no claim."""

@@ -30,6 +30,7 @@ def tiers(
         yield tiers
 
 
+@pytest.mark.long
 def test_postgres_may_end_its_sessions_before_any_step(
     tiers: Tiers, postgres: PostgresServer
 ) -> None:
@@ -113,6 +114,7 @@ os.wait()
 """
 
 
+@pytest.mark.long
 def test_what_a_forked_child_moves_outlives_its_parent(
     redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -485,7 +485,7 @@ def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
     assert cold_store.get([old.id])[old.id].hidden
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:
     """Without any setting, and with several shards. What it moved outlives its kill -9."""
     url = f"embedded://{tmp_path}/data?shards=2"

@@ -125,6 +125,7 @@ def test_racing_and_killed_trimmers_lose_no_edit(fleet: PlanFleet) -> None:
     assert [fleet.redis.ttl(key) for key in fleet.keys("plan-snapshot:*")].count(-1) == 1
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 def test_forks_of_a_busy_process(fleet: PlanFleet) -> None:
     """A child cannot read a copy that may have half an edit, and does not disturb its parent."""

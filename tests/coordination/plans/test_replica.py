@@ -269,6 +269,7 @@ def test_one_field_travels_in_200_bytes() -> None:
     assert len(send(bob)[0]) <= min(200, len(ada.snapshot()) / 10)
 
 
+@pytest.mark.integration
 def test_trims_keep_memory_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Removed items, labels and keys leave nothing behind, even if nobody takes the changes."""
     monkeypatch.setattr(replica, "RECENT_MAX", 20)
@@ -332,8 +333,8 @@ def test_an_invalid_edit_harms_only_itself() -> None:
     assert (bob.digest(), bob.conflicts()) == (ada.digest(), [])
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
-@pytest.mark.integration
 def test_forged_deltas_do_not_stop_a_replica() -> None:
     """They pass both checksums, so they reach the native decoder."""
     runs = 3000 if FULL else 150

@@ -193,6 +193,7 @@ def check_conflicts(run: Steps) -> None:
     assert {c.lost: c.kept for c in plan.conflicts() if c.field == "fields.x"} == expected
 
 
+@pytest.mark.long
 @RUN
 @given(steps("trim") | steps("trim", "failover"))
 def test_all_converge_and_nothing_is_lost_or_reported_twice(run: Steps) -> None:
@@ -200,6 +201,7 @@ def test_all_converge_and_nothing_is_lost_or_reported_twice(run: Steps) -> None:
     check_convergence(run)
 
 
+@pytest.mark.long
 @RUN
 @given(steps())
 def test_exactly_the_concurrent_writes_are_conflicts(run: Steps) -> None:
@@ -207,6 +209,7 @@ def test_exactly_the_concurrent_writes_are_conflicts(run: Steps) -> None:
     check_conflicts(run)
 
 
+@pytest.mark.long
 @RUN
 @given(steps())
 def test_merges_commute_associate_and_repeat_without_effect(run: Steps) -> None:
@@ -236,6 +239,7 @@ BUGS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A property that cannot fail proves nothing."""

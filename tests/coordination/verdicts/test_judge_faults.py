@@ -95,6 +95,7 @@ def test_a_decision_outlives_its_worker_and_redis(
     assert [file.read_text() for file in tmp_path.glob("started-*")] == ["x"] * 4
 
 
+@pytest.mark.long
 def test_evidence_leads_to_exclusion(group: JudgeGroup, server: Server, tmp_path: Path) -> None:
     """Running judges follow the new list, and the open task is decided without the liar."""
     handle = begin_waiting(group, tmp_path)

@@ -69,7 +69,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("repeated").write_bytes(replace(evidence, second=evidence.first).encode())
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_the_examples_of_the_guide_run() -> None:
     """As they are pasted."""
     guide = (DOCS / "internals/verdict-protocol.md").read_text()

@@ -108,6 +108,7 @@ def test_a_judge_finds_its_streams_in_a_cluster(cluster: Cluster, namespace: str
     assert set(asyncio.run(talk())) == {"bob"}
 
 
+@pytest.mark.integration
 def test_a_reader_stops_reading_who_misbehaves(
     redis_server: Server, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:

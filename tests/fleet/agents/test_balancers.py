@@ -63,6 +63,7 @@ every_kind = pytest.mark.parametrize("kind", KINDS)
 WEIGHTS = st.lists(st.sampled_from([0.5, 1.0, 2.0, 3.0, 5.0, 8.0]), min_size=1, max_size=12)
 
 
+@pytest.mark.integration
 @given(weights=WEIGHTS, rounds=st.integers(1, 5))
 @settings(deadline=None)
 def test_turns_are_shared_by_weight(weights: list[float], rounds: int) -> None:
@@ -77,6 +78,7 @@ def test_turns_are_shared_by_weight(weights: list[float], rounds: int) -> None:
     ]
 
 
+@pytest.mark.integration
 @given(weights=WEIGHTS)
 @example(weights=[0.5] * 8 + [1.0, 8.0, 8.0])
 @settings(deadline=None)
@@ -95,6 +97,7 @@ def test_nobody_waits_for_a_turn_longer_than_its_weight_says(weights: list[float
         assert longest <= sum(weights) / one.weight * len(weights)
 
 
+@pytest.mark.integration
 @every_kind
 @given(
     states=st.lists(st.sampled_from(["closed", "open", "half-open"]), min_size=1, max_size=6),
@@ -127,7 +130,7 @@ def test_an_open_breaker_is_never_picked(
             in_flight[name] += 1
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @every_kind
 def test_every_agent_gets_calls_again(kind: str) -> None:
     """Also a slow one, one that has failed, and one with a small weight."""

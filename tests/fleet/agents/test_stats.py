@@ -69,6 +69,7 @@ JUNK = st.recursive(
 )
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.fixed_dictionaries({}, optional={"agents": JUNK, "by_agent": JUNK}), max_size=3),
     st.fixed_dictionaries({}, optional={"agents": JUNK}),

@@ -121,6 +121,7 @@ class BreakerMachine(RuleBasedStateMachine):
         assert view.probes_running == len(model.tokens)
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 def test_a_breaker_behaves_like_the_model(shard: ShardClient) -> None:
     """In sixty histories of up to forty steps, on a real server."""

@@ -53,6 +53,7 @@ def deliver(
     return received
 
 
+@pytest.mark.integration
 @given(steps, channel_sets, st.integers(0, 2**16))
 def test_every_message_is_released_once_after_its_predecessors(
     history: list[Step], hears: frozenset[str], seed: int
@@ -95,6 +96,7 @@ class ForgetsHistory(CausalContext):
         self._note((channel, clock.publisher), clock.number)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("buffer", "publisher"),
     [(IgnoresOthers, CausalContext), (AssumesOrder, CausalContext), (CausalBuffer, ForgetsHistory)],
@@ -119,6 +121,7 @@ def test_the_property_detects_known_bugs(
     assert breaks(found)
 
 
+@pytest.mark.integration
 @given(steps, st.integers(0, 2**16), st.integers(1, 5), st.sampled_from([0.1, 0.5]))
 def test_waiting_for_lost_messages_is_limited(
     history: list[Step], seed: int, bound: int, loss: float
@@ -257,6 +260,7 @@ def messages_of(
 # -- clocks --------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @given(steps)
 def test_clocks_are_decoded_as_they_were_encoded(history: list[Step]) -> None:
     """For any history."""

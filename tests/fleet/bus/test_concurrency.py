@@ -128,6 +128,7 @@ def consume_group(bus: BusShard, number: int) -> Report:
     return {"handled": handled}
 
 
+@pytest.mark.long
 def test_temporary_groups_do_not_affect_others(bus: BusShard, redis_url: str) -> None:
     """They leave nothing behind."""
     bus.set_capacity("**", 200)

@@ -242,6 +242,7 @@ class Bus(RuleBasedStateMachine):
             assert self.bus.count_messages(topic) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.has_long_form
 def test_the_bus_behaves_like_the_model(redis_url: str) -> None:
     """For many random histories."""

@@ -45,6 +45,7 @@ def test_patterns_match_topics(engine: Engine, wanted: str, published: str, *, f
     assert match_in_lua(engine, wanted, published) is fits
 
 
+@pytest.mark.long
 def test_lua_and_python_agree(bus: BusShard) -> None:
     """For any pattern and topic."""
 

@@ -119,7 +119,7 @@ def test_the_lexical_embedder_reaches_its_documented_accuracy() -> None:
     assert evaluate_router(router, development_set().texts).accuracy > 0.35
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_routing_by_meaning_is_right_most_of_the_time_or_abstains() -> None:
     """On every second development text: a test of the held-out ones would tune by them."""
     labelled = development_set()
@@ -164,7 +164,7 @@ def test_a_stream_is_repeatable_and_has_frequent_requests() -> None:
 # -- thresholds ------------------------------------------------------------------------------------
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @given(st.sampled_from([0.0, 0.01, 0.05, 0.2]))
 def test_a_calibrated_threshold_keeps_its_error_rate(false_rate: float) -> None:
     """For the texts it was calculated from."""

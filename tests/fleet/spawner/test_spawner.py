@@ -38,6 +38,7 @@ def alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_workers_run_with_the_settings_of_their_group(
     new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ def test_workers_run_with_the_settings_of_their_group(
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("killed", ["tree", "parent"])
 def test_killed_worker_is_replaced_and_its_tasks_run_again(
     new_spawner: NewSpawner, client: Client, gate: Path, killed: str
@@ -91,6 +93,7 @@ def test_killed_worker_is_replaced_and_its_tasks_run_again(
     assert spawner.group()["last_exit"] == "was killed by SIGKILL"
 
 
+@pytest.mark.long
 def test_worker_that_cannot_start_is_given_up(new_spawner: NewSpawner, client: Client) -> None:
     """It has reached its restart limit. When no other worker is left, the spawner ends with 1."""
     spawner = new_spawner(
@@ -179,6 +182,7 @@ def test_worker_that_does_not_end_is_killed(
     assert spawner.stop() == 0
 
 
+@pytest.mark.long
 def test_group_scales_with_its_backlog(new_spawner: NewSpawner, client: Client, gate: Path) -> None:
     """Here from zero to two workers and back; each change is an event with a reason."""
     spawner = new_spawner(
@@ -196,6 +200,7 @@ def test_group_scales_with_its_backlog(new_spawner: NewSpawner, client: Client, 
     assert sizes == ["0 -> 1", "1 -> 2", "2 -> 1", "1 -> 0"]
 
 
+@pytest.mark.long
 def test_supervisor_runs_beside_the_groups(new_spawner: NewSpawner, client: Client) -> None:
     """It is restarted like a worker, and stopped last."""
     spawner = new_spawner("[supervisor]\nlease = '5s'")
@@ -219,6 +224,7 @@ def test_supervisor_runs_beside_the_groups(new_spawner: NewSpawner, client: Clie
     assert "process-exited" not in kinds, "none of it was a crash"
 
 
+@pytest.mark.long
 def test_name_of_a_fleet_is_unique_while_it_runs(
     new_spawner: NewSpawner, tmp_path: Path, redis_url: str, namespace: str
 ) -> None:

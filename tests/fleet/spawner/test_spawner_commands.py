@@ -80,6 +80,7 @@ def test_rolling_restart_stops_if_the_new_worker_does_not_serve(
     assert len(spawner.workers()) == 2
 
 
+@pytest.mark.long
 def test_group_is_scaled_drained_and_scaled_again(
     new_spawner: NewSpawner, client: Client, tmp_path: Path
 ) -> None:

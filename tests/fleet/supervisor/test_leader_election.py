@@ -56,7 +56,7 @@ def test_another_supervisor_leads_while_the_leader_is_cut_off(
     assert far.epochs() == before
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_supervisors_survive_the_loss_of_all_data(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:

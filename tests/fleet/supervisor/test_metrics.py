@@ -154,6 +154,7 @@ def test_a_percentile_is_right_within_a_factor_of_two(took_us: list[int], percen
     assert exact_ms / 2 - 0.001 <= found_ms <= exact_ms * 2 + 0.001
 
 
+@pytest.mark.long
 @given(
     st.recursive(
         st.none() | st.booleans() | st.floats() | st.integers() | st.text(),

@@ -124,6 +124,7 @@ def test_suspended_worker_returns_with_a_new_incarnation(
     assert client.tasks.run("echo", {"text": "still here"}, wait_timeout=60) == "still here"
 
 
+@pytest.mark.long
 def test_partition_is_detected_and_healed(
     new_worker: NewWorker,
     new_supervisor: NewSupervisor,
@@ -170,6 +171,7 @@ def test_partition_is_detected_and_healed(
         worker.wait_for("goes on as incarnation 2")
 
 
+@pytest.mark.long
 def test_outage_of_redis_is_reported_without_suspecting_workers(
     new_server: Callable[..., Server],
     new_worker: NewWorker,
@@ -205,6 +207,7 @@ def test_outage_of_redis_is_reported_without_suspecting_workers(
         )
 
 
+@pytest.mark.long
 def test_supervisor_that_was_cut_off_suspects_no_worker(
     new_worker: NewWorker,
     new_supervisor: NewSupervisor,
@@ -239,6 +242,7 @@ def _wait_ms(client: Client, ms: int) -> None:
     wait_until(lambda: client.fleet.status().now_ms - since >= ms, what=f"{ms} ms")
 
 
+@pytest.mark.long
 def test_new_leader_continues_with_the_known_workers(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:

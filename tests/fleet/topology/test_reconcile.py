@@ -186,6 +186,7 @@ def test_members_keep_their_places() -> None:
     assert update_members("abc", set(), ["x", "y"]) == ["a", "b", "c", "x", "y"]
 
 
+@pytest.mark.integration
 @given(st.lists(st.frozensets(st.sampled_from("abcdefghijklmnop"), min_size=1), min_size=1))
 def test_every_change_gives_a_valid_topology(fleets: list[frozenset[str]]) -> None:
     """Of the agents that are online."""

@@ -172,6 +172,7 @@ def test_a_damaged_key_of_a_job_does_not_hold_up_its_queue(
     queue.connection.delete(queue.started_job_registry.key)
 
 
+@pytest.mark.long
 def test_a_plain_url_may_lead_to_a_cluster(new_server: Callable[..., Server]) -> None:
     """RQ's keys are on another node: the worker says so, and the commands do not ask for them."""
     server = new_server(**{"cluster-enabled": "yes", "cluster-require-full-coverage": "no"})

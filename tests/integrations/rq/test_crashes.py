@@ -117,6 +117,7 @@ def test_a_job_that_kills_its_process_fails_after_its_attempts(
     assert result_of(after) == 3
 
 
+@pytest.mark.long
 def test_with_one_attempt_a_killed_workers_job_is_abandoned(
     new_worker: NewWorker, queue: Queue
 ) -> None:
@@ -266,6 +267,7 @@ def test_a_long_outage_of_all_workers_fails_no_job(new_worker: NewWorker, queue:
     assert callbacks(job) == ["success 2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("retry", [None, Retry(max=1)])
 def test_a_job_that_rq_has_given_up_runs_once_more(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, retry: Retry | None
@@ -288,6 +290,7 @@ def test_a_job_that_rq_has_given_up_runs_once_more(
     assert queue.failed_job_registry.get_job_ids() == []
 
 
+@pytest.mark.long
 def test_an_interrupted_job_goes_back_to_rq(
     new_worker: NewWorker, queue: Queue, rq_server: Server, tmp_path: Path
 ) -> None:
@@ -371,6 +374,7 @@ def test_a_job_that_is_done_waits_while_redis_is_full(
     assert result_of(job) == 1
 
 
+@pytest.mark.long
 def test_a_burst_runs_the_job_of_the_last_worker_that_died(
     new_worker: NewWorker, queue: Queue
 ) -> None:

@@ -30,6 +30,7 @@ def run_python(*words: str, prefix: str = "shop") -> subprocess.CompletedProcess
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(VERSION.startswith("2."), reason="the prefix came with rq 3")
 def test_a_whole_run_keeps_to_the_prefix(connection: redis.Redis, rq_server: Server) -> None:
     """With a crash, a dependent and the scheduler, each of which has keys of its own."""

@@ -90,7 +90,7 @@ def enqueue_many(queue: Queue, count: int) -> list[str]:
     return [job.id for job in queue.enqueue_many(data)]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_jobs_keep_their_order(queue: Queue, client: coordq.Client, move: Move) -> None:
     """Also across pages; nothing of a moved job is left in RQ."""
     ids = enqueue_many(queue, 1100)

@@ -82,6 +82,7 @@ def test_a_killed_job_keeps_its_slot_until_it_has_run_again(
     wait_until(lambda: not slot_holders(queue), what="a free slot")
 
 
+@pytest.mark.long
 @needs_rq_3
 @pytest.mark.parametrize(
     ("victim", "result_ttl"),

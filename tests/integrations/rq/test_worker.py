@@ -32,6 +32,7 @@ from tests.servers import Server
 from tests.waiting import wait_until
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("arguments", "order"), [((), "hhhlll"), (("--rq-fair",), "hlhlhl")])
 def test_queues_are_emptied_in_order_or_in_turn(
     new_worker: NewWorker, connection: redis.Redis, arguments: tuple[str, ...], order: str
@@ -69,6 +70,7 @@ def test_a_job_cannot_change_the_connection_of_the_next(
     assert [result.return_value for result in job.results()] == [1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("worker_class", ["rq.Worker", "rq.SimpleWorker"])
 def test_a_fork_of_a_job_records_no_outcome(
     new_worker: NewWorker, queue: Queue, worker_class: str
@@ -105,6 +107,7 @@ def test_a_busy_worker_leaves_jobs_in_rq(new_worker: NewWorker, queue: Queue) ->
     assert rq.Worker.all(queue=queue) == []
 
 
+@pytest.mark.long
 def test_workers_of_both_kinds_share_a_queue(
     new_worker: NewWorker, queue: Queue, rq_server: Server, tmp_path: Path
 ) -> None:

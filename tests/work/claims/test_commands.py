@@ -30,7 +30,7 @@ def shell(redis_url: str, namespace: str) -> Shell:
     return Shell(redis_url, namespace)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_shell_script_takes_over_from_a_silent_agent(client: Client, url: str) -> None:
     """Each step is a process of its own, and no worker or supervisor runs."""
     handle = client.tasks.enqueue("shout", {"word": "hello"}, capabilities=["text"])

@@ -334,6 +334,7 @@ def server_url(each_binary: Path) -> Iterator[str]:
         yield server.url
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 def test_the_queue_agrees_with_its_model(server_url: str) -> None:
     """No task is lost or started twice, each fence has one outcome, and all indexes are right."""

@@ -155,6 +155,7 @@ def _mistreat(
     old.append(held)
 
 
+@pytest.mark.long
 def test_each_fence_commits_once_with_crashes_and_cancels(
     shard: ShardClient, redis_url: str
 ) -> None:
@@ -224,6 +225,7 @@ def claim_listed(shard: ShardClient, number: int) -> Report:
     return {"won": won, "states": states}
 
 
+@pytest.mark.long
 def test_a_task_claimed_by_id_goes_to_one_process(shard: ShardClient, redis_url: str) -> None:
     """The others get a conflict."""
     enqueue_in_batches(shard, 200)

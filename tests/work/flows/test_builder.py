@@ -252,6 +252,7 @@ GRAPHS = st.integers(1, 12).flatmap(
 )
 
 
+@pytest.mark.integration
 @given(GRAPHS, st.randoms(use_true_random=False))
 def test_a_plan_puts_every_task_after_its_parents(
     graph: tuple[int, list[Any]], random: Any

@@ -49,6 +49,7 @@ def test_a_join_waits_for_all_its_parents(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
 
 
+@pytest.mark.integration
 def test_many_children_are_released_page_by_page(flows: FlowClient) -> None:
     """One call releases a limited number; the next claims release the rest."""
     root = step("root")
@@ -176,6 +177,7 @@ def test_a_timer_ends_by_itself(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
 
 
+@pytest.mark.integration
 def test_a_failure_ends_a_long_chain(flows: FlowClient) -> None:
     """Without recursion, for a thousand tasks."""
     chain = [step("n0")]

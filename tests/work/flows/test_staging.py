@@ -61,6 +61,7 @@ def run_ready(flows: FlowClient) -> list[str]:
     return ended
 
 
+@pytest.mark.integration
 def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     """With parents, children and fallbacks, as in a single call."""
     over, root = step("over"), step("root")
@@ -93,7 +94,7 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize("done", range(6))
 def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) -> None:
     """It has one effect."""
@@ -116,6 +117,7 @@ def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) ->
     assert flows.outcome(submitted) == "succeeded"
 
 
+@pytest.mark.integration
 def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     """They are deleted after an hour."""
     over, open_ = step("over"), step("open")
@@ -186,6 +188,7 @@ def test_incomplete_tasks_cannot_be_added(flows: FlowClient) -> None:
     flows.end("root")
 
 
+@pytest.mark.integration
 def test_staged_tasks_are_retried_with_their_flow(flows: FlowClient) -> None:
     """Also those without parents."""
     root = step("root")

@@ -103,6 +103,7 @@ def test_true_is_not_one() -> None:
     assert len(synthesize(agent_answers(*[True, 1, "1", None])).opinions) == 4
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from("abcd"), JSON), max_size=8), st.randoms())
 def test_no_answer_is_lost_and_order_does_not_matter(
     given_answers: list[tuple[str, Any]], chance: Any

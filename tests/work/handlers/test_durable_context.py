@@ -52,6 +52,7 @@ def context(**given: Any) -> Context:
     return Context(claim_of("n"), backend=NoBackend(), **given)
 
 
+@pytest.mark.integration
 @given(JSON)
 def test_a_checkpoint_can_be_read_again(state: Any) -> None:
     """Any JSON can be saved."""

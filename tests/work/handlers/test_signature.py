@@ -146,6 +146,7 @@ plain_values = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.integration
 @given(plain_values)
 def test_untyped_parameters_keep_all_of_json(value: Any) -> None:
     """Without hints nothing is lost or converted."""
@@ -155,6 +156,7 @@ def test_untyped_parameters_keep_all_of_json(value: Any) -> None:
     assert json.loads(signature.dump_result(value)) == value
 
 
+@pytest.mark.integration
 @given(
     st.builds(
         Point,
@@ -192,7 +194,7 @@ def counting() -> Iterator[int]:
     yield 1
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("value", "problem"),
     [

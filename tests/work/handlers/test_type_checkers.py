@@ -71,6 +71,7 @@ def check(checker: str, project: Path, program: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checker", ["mypy", "basedpyright"])
 def test_exactly_the_wrong_lines_are_reported(checker: str, project: Path) -> None:
     """Dependencies are not asked of a producer, and its other arguments are still checked."""

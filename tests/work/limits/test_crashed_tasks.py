@@ -134,7 +134,7 @@ def crash_and_give_up(shard: ShardClient, number: int) -> Report:
     return {"most": [str(most)]}
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_given_up_slots_are_never_used_twice(shard: ShardClient, redis_url: str) -> None:
     """Four processes claim, crash and give up slots for which others wait."""
     set_limit(shard, "openai", concurrency=2)

@@ -178,6 +178,7 @@ class LimitsMachine(RuleBasedStateMachine):
         assert TaskState.READY not in states.values()
 
 
+@pytest.mark.long
 @pytest.mark.has_long_form
 def test_limits_hold_in_any_order_of_events(redis_url: str) -> None:
     """Hypothesis generates the events, and finds the shortest sequence that fails."""

@@ -73,6 +73,7 @@ def end_somehow(shard: ShardClient, claim: Claim, chance: random.Random) -> None
         shard.finish(TaskOutcome(fate, claim.id, claim.fence, b"{}", 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["openai", "queue:default"])
 def test_concurrency_is_never_exceeded(shard: ShardClient, redis_url: str, name: str) -> None:
     """With retries, crashes, expired leases and releases by four processes."""
@@ -98,6 +99,7 @@ def claim_until_empty(shard: ShardClient, number: int) -> Report:
     return {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("window", "spare"), [("bucket", 6), ("sliding", 0)])
 def test_the_rate_is_never_exceeded(
     shard: ShardClient, redis_url: str, window: str, spare: int
@@ -118,6 +120,7 @@ def test_the_rate_is_never_exceeded(
     )
 
 
+@pytest.mark.long
 def test_only_one_of_many_conflicting_tasks_is_left(shard: ShardClient, redis_url: str) -> None:
     """With cancel-newest under load, one runs to its end, and each other one has a reason."""
     set_limit(shard, "task:job", concurrency=1, on_conflict="cancel-newest")

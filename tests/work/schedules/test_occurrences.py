@@ -116,6 +116,7 @@ def test_fixed_times_agree_with_a_search_of_every_minute(
     assert set(found_between(line, tz, shown)) == expected & {at for at, _ in shown[1:]}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("tz", "day"), CHANGES, ids=str)
 @pytest.mark.parametrize("line", ["*/15 * * * *", "*/15 2 * * *", "*/10 0,1,3 * * *", "7 * * * *"])
 def test_repeating_times_agree_with_a_search_of_every_minute(tz: str, day: date, line: str) -> None:

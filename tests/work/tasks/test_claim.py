@@ -200,6 +200,7 @@ def test_a_task_with_three_entries_is_claimed_once(shard: ShardClient) -> None:
         shard.release(shard.claim_by_id(task_id))
 
 
+@pytest.mark.integration
 def test_a_thousand_outdated_entries_do_not_block_a_claim(shard: ShardClient) -> None:
     """A call examines a limited number of entries, and says that there may be more."""
     orders = [task_request() for _ in range(500)] + [task_request() for _ in range(500)]

@@ -178,6 +178,7 @@ def test_ids_from_other_clocks_are_accepted(shard: ShardClient) -> None:
     assert shard.claim_only().id == early
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"delay": 60}, {"role": "reader"}, {"unique": "u"}])
 @pytest.mark.parametrize("mode", ["wait", "reject", "shed", "force"])
 @pytest.mark.parametrize(

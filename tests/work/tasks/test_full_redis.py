@@ -326,7 +326,7 @@ def test_a_new_namespace_is_refused_with_a_message(
         open_engine(server.url, namespace=f"{namespace}-2", redis_timeout_s=0.1).close()
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_ERRORS)
 def test_errors_are_repaired(server: Server, shard: ShardClient, name: str) -> None:
     """A repair may be what frees memory, so it does not wait."""

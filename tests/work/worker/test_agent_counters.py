@@ -125,6 +125,7 @@ def counts(client: Client, name: str) -> tuple[int, ...]:
     return () if one is None else (one.succeeded, one.failed, one.running, one.workers)
 
 
+@pytest.mark.long
 def test_stats_of_agents_cover_all_workers(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

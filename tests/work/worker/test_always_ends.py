@@ -154,6 +154,7 @@ def test_worker_ends_in_every_state(signalled: dict[str, list[int]], state: str)
     wait_until(lambda: all(map(_has_ended, signalled[state])), what="the end")
 
 
+@pytest.mark.long
 def test_supervisor_and_spawner_end_without_redis(tmp_path: Path) -> None:
     """Their last calls to Redis have a time limit too."""
     with (
@@ -176,6 +177,7 @@ def container() -> list[str]:
     return CONTAINER
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["worker", "spawner"])
 def test_process_1_reaps_orphans(
     container: list[str], kind: str, tmp_path: Path, redis_url: str, namespace: str

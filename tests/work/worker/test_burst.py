@@ -55,6 +55,7 @@ def burst(folder: Path, redis_url: str, client: Client) -> int:
         return worker.wait()
 
 
+@pytest.mark.long
 def test_burst_waits_for_children_but_not_for_approvals_or_delays(
     tmp_path: Path, redis_url: str, client: Client
 ) -> None:

@@ -251,6 +251,7 @@ def test_stalled_child_is_killed_with_stall_policy_kill(
     worker.wait_for("serves:", times=2)
 
 
+@pytest.mark.long
 def test_handler_that_blocks_past_its_timeout_crashes_alone(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

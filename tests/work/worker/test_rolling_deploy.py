@@ -110,6 +110,7 @@ def test_a_task_waits_for_a_busy_version(client: Client, tmp_path: Path) -> None
     assert [one.result(timeout=60) for one in handles] == [["new", 1]] * 2
 
 
+@pytest.mark.long
 def test_a_task_waits_for_a_version_that_restarts(
     redis_url: str, namespace: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -86,7 +86,7 @@ def test_half_written_slot_is_ignored(cut: int, before: str, after: str) -> None
     assert read <= {before, after}
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_reader_never_sees_a_mixture_of_two_writes() -> None:
     """The parent reads while the child writes, without a lock."""
     table = SharedClaimTable.create(slots=1, shards=1)

@@ -280,6 +280,7 @@ def test_code_that_cannot_be_loaded_ends_the_worker(
     assert "Traceback" not in worker.log()
 
 
+@pytest.mark.long
 def test_children_that_crash_before_they_serve_end_the_worker(
     tmp_path: Path, redis_url: str, namespace: str
 ) -> None:
@@ -377,6 +378,7 @@ def test_sigusr1_prints_the_stacks_of_all_threads(new_worker: NewWorker) -> None
     worker.wait_for("most recent call first")
 
 
+@pytest.mark.long
 def test_log_lines_may_be_json(new_worker: NewWorker) -> None:
     """Every line names the worker."""
     worker = new_worker(log_format="json", name="web")

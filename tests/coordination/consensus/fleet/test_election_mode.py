@@ -196,6 +196,7 @@ def test_an_operator_returns_to_lease_mode(client: Client) -> None:
     assert (status.consensus, status.read_only) == (None, None)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("change", ["topology", "size", "override"])
 def test_in_lease_mode_a_change_waits_for_a_replica(server_binary: Path, change: str) -> None:
     """The operator learns that a failover may lose it; repeating it is enough."""

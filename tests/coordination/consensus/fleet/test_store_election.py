@@ -44,6 +44,7 @@ def wait_for_leader(client: Client, supervisor: SupervisorProcess, *, above: int
     return wait_until(epoch, what=f"{supervisor.name} to lead")
 
 
+@pytest.mark.long
 def test_a_fleet_moves_to_a_store_and_back(
     new_supervisor: NewSupervisor, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_fleet_moves_to_a_store_and_back(
         without.wait_until_it_leads(times=2)
 
 
+@pytest.mark.long
 def test_a_leader_without_redis_gives_way(
     new_supervisor: NewSupervisor, proxy: LossyProxy, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
@@ -87,6 +89,7 @@ def test_a_leader_without_redis_gives_way(
         wait_for_leader(client, first)
 
 
+@pytest.mark.long
 def test_no_write_of_an_old_epoch_is_visible_after_a_failover(
     new_supervisor: NewSupervisor, server_binary: Path, namespace: str, etcd_url: str
 ) -> None:
@@ -175,6 +178,7 @@ def test_a_side_without_a_supervisor_is_read_only_too(
         assert client.fleet.status().to_json()["read_only"]["by"] == "voters"
 
 
+@pytest.mark.long
 def test_the_fleet_file_names_the_store(
     new_spawner: NewSpawner, redis_url: str, namespace: str, etcd_url: str
 ) -> None:

@@ -26,6 +26,7 @@ async def receive_next(messages: AsyncSubscription) -> Any:
     return delivery
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [1, 4])
 def test_concurrent_publishers_are_received_in_causal_order(
     redis_url: str, namespace: str, shards: int

@@ -6,6 +6,7 @@ import signal
 import textwrap
 from pathlib import Path
 
+import pytest
 from redis import Redis
 
 from coordq import Client
@@ -50,6 +51,7 @@ def read(folder: Path) -> list[str]:
     return file.read_text().splitlines() if file.exists() else []
 
 
+@pytest.mark.long
 def test_stand_in_reads_the_mailbox_of_an_offline_agent(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

@@ -134,6 +134,7 @@ def test_concurrency_of_a_message_handler_is_respected(
     wait_until(lambda: len(notes("gated")) == 5, what="the rest")
 
 
+@pytest.mark.long
 def test_draining_worker_finishes_running_messages_and_leaves_the_others(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:

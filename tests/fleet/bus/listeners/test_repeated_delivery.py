@@ -6,6 +6,8 @@ import signal
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from coordq import Client
 from coordq.engine import keys
 from coordq.fleet.bus import keys as bu_keys
@@ -33,6 +35,7 @@ AGENT = """
 """
 
 
+@pytest.mark.long
 def test_two_deliveries_of_a_message_to_one_process_are_separate(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

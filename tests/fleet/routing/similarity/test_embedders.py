@@ -29,6 +29,7 @@ def score(embedder: Embedder, one: str, other: str) -> float:
     return float(rows.scores(second)[0])
 
 
+@pytest.mark.long
 @installed
 def test_similar_texts_have_a_higher_score(name: str) -> None:
     """Above and below the threshold."""

@@ -65,6 +65,7 @@ def test_any_text_is_embedded() -> None:
     assert vectors.any(axis=1).tolist() == [True, True, True, False]
 
 
+@pytest.mark.long
 def test_a_cached_model_needs_no_network(tmp_path: Path) -> None:
     """The hub is not even asked whether there is a newer one."""
     encoder(SMALL)

@@ -97,6 +97,7 @@ HANDLERS = {
 SPAWN = "await ctx.wait_for(await ctx.spawn('child', {'n': len(got)}))"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("interrupt", [False, True])
 @pytest.mark.parametrize("shape", HANDLERS)
 def test_three_calls_get_three_answers(client: Client, shape: str, *, interrupt: bool) -> None:

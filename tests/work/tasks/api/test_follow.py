@@ -74,6 +74,7 @@ def test_a_flow_shows_progress_inside_a_step(sharded: Client) -> None:
         assert list(stream)[-1].flow.state == "succeeded"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["tasks", "flows"])
 def test_hundreds_of_followers_need_one_connection(
     new_server: Callable[..., Server], kind: str

@@ -83,6 +83,7 @@ def test_audits_during_random_operations_repair_nothing(redis_url: str) -> None:
         queues.teardown()
 
 
+@pytest.mark.long
 def test_audits_of_a_queue_that_drains_repair_nothing(shard: ShardClient, redis_url: str) -> None:
     """Thousands of tasks change their state between two pages."""
     enqueue_in_batches(shard, 4000)

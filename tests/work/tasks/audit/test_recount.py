@@ -21,6 +21,7 @@ def fill(shard: ShardClient, amount: int, **options: Any) -> None:
         shard.enqueue_requests(task_requests(min(500, amount - first), **options))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("delay", [0, 600])
 def test_a_large_queue_without_changes_is_counted_in_pages(shard: ShardClient, delay: int) -> None:
     """Exactly, even with tasks that have moved, or have two entries."""
@@ -47,6 +48,7 @@ def test_a_large_queue_without_changes_is_counted_in_pages(shard: ShardClient, d
     )
 
 
+@pytest.mark.integration
 def test_a_large_queue_of_tenants_is_counted_list_by_list(shard: ShardClient) -> None:
     """The ready lists of all tenants are pages of one queue."""
     fill(shard, LARGE, tenant="large")
@@ -67,6 +69,7 @@ def entries_of(shard: ShardClient, at: int) -> str:
     return str(shard.execute("LINDEX", shard.key("ready:default:2job"), at)[:22].decode())
 
 
+@pytest.mark.integration
 def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> None:
     """Pages of different times cannot be added up."""
     fill(shard, LARGE)
@@ -84,6 +87,7 @@ def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> Non
     assert found_errors(run_audit(shard))[0][1].startswith("ready was stored as")
 
 
+@pytest.mark.integration
 def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> None:
     """Each counter is counted by itself, and there are few leases."""
     fill(shard, LARGE)
@@ -94,6 +98,7 @@ def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> No
     assert [wrong.split()[0] for _, wrong in found] == ["running"]
 
 
+@pytest.mark.integration
 def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
     """It does not wait for a large one."""
     fill(shard, LARGE)

@@ -43,6 +43,7 @@ def test_claims_of_other_workers_stay(shard: ShardClient) -> None:
     assert shard.heartbeat(mine).lost == (mine.key,)
 
 
+@pytest.mark.integration
 def test_more_claims_than_fit_a_page_are_released(shard: ShardClient) -> None:
     """A call examines about 500 leases, so Redis is not blocked."""
     for _ in range(4):

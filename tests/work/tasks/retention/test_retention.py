@@ -103,6 +103,7 @@ def test_a_step_outlives_its_flow_for_a_task_that_waited_for_it(shard: ShardClie
     assert task_keys(shard) == [shard.key(f"t:{waiter.id}")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["succeeded", "failed"])
 def test_a_record_stays_until_all_dependents_know_its_end(shard: ShardClient, end: str) -> None:
     """They are told in pages, and the record may expire or be purged between two of them."""

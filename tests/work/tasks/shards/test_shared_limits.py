@@ -201,6 +201,7 @@ def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]: 
     return running
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(8))
 def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, seed: int) -> None:
     """Workers stall or die between any two calls. Never too many run, and in the end all have."""

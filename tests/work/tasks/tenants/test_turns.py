@@ -38,6 +38,7 @@ def set_weights(shard: ShardClient, **weights: float) -> None:
 # -- turns -------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("at_once", [1, 7, 100])
 def test_small_tenants_run_beside_a_large_one(shard: ShardClient, at_once: int) -> None:
     """One has a thousand tasks; after a hundred turns, nine others have had their ten each."""

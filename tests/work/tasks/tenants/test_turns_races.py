@@ -44,6 +44,7 @@ def enqueue_and_switch(shard: ShardClient, number: int) -> Report:
     return enqueue_and_weigh(shard, number, switch=True)
 
 
+@pytest.mark.long
 def test_tasks_of_tenants_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
     """The counts of started tasks add up."""
     for number in range(TENANTS):
@@ -61,6 +62,7 @@ def test_tasks_of_tenants_are_each_claimed_once(shard: ShardClient, redis_url: s
     assert shard.execute("EXISTS", shard.key("fair:default:2job~")) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("visit", [enqueue_and_weigh, enqueue_and_switch])
 def test_tenants_arrive_leave_and_change_at_once(
     shard: ShardClient, redis_url: str, visit: Callable[[ShardClient, int], Report]

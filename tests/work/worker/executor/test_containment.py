@@ -201,6 +201,7 @@ def test_misuse_of_the_loop_fails_its_task_only(shared: Client, code: str) -> No
         run(shared, "loop", code)
 
 
+@pytest.mark.long
 def test_handler_that_cancels_all_asyncio_tasks_becomes_a_dead_letter(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -245,6 +246,7 @@ def test_abandoned_threads_leave_room_for_others(shared: Client) -> None:
     assert run(shared, "loop", "asyncio.to_thread(double, 2)") == 4
 
 
+@pytest.mark.long
 def test_leftover_threads_do_not_keep_a_worker(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

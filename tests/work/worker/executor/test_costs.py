@@ -72,6 +72,7 @@ def test_invalid_cost_fails_the_run() -> None:
     assert done.units is None
 
 
+@pytest.mark.integration
 def test_isolated_process_reports_its_cost(tmp_path: Path) -> None:
     """Budgets hold for isolated handlers, too."""
     file = tmp_path / "apart.py"

@@ -375,6 +375,7 @@ def test_long_traceback_is_cut_at_its_beginning() -> None:
     assert trace.rstrip().splitlines()[-1].startswith("RecursionError")
 
 
+@pytest.mark.integration
 @given(st.text(), st.text())
 def test_error_is_valid_json_for_any_message(message: str, reason: str) -> None:
     """Its reason is on one line and needs no escaping, because scripts search for it as text."""

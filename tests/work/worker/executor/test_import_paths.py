@@ -40,7 +40,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cwd", "target", "module"),
     [

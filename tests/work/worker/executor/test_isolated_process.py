@@ -198,6 +198,7 @@ def test_control_exceptions_work_in_an_isolated_process(
     assert (end.kind, end.delay_ms) == (kind, delay_ms)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "reason"),
     [
@@ -332,6 +333,7 @@ def test_client_of_an_isolated_task_connects_to_the_workers_redis(
         assert [task.name for task in client.tasks.list()] == ["echo", "echo"]
 
 
+@pytest.mark.long
 def test_parallel_isolated_tasks_do_not_mix(agent: Agent) -> None:
     """Each has its own socket, and inherits no other."""
 

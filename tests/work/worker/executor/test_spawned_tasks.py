@@ -89,6 +89,7 @@ def start_worker(new_worker: Callable[..., W], folder: Path, **settings: object)
     return new_worker(targets=(str(file),), **settings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["in a flow", "alone"])
 def test_repeated_run_spawns_its_tasks_only_once(
     new_worker: NewWorker, client: Client, tmp_path: Path, where: str

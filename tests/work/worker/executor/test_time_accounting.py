@@ -128,6 +128,7 @@ def test_zeros_at_the_end_of_a_histogram_are_not_sent() -> None:
     assert trimmed([0, 0]) == []
 
 
+@pytest.mark.long
 def test_worker_reports_its_times_and_nothing_new_while_it_is_idle(
     client: Client, new_worker: NewWorker
 ) -> None:
