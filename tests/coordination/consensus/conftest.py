@@ -30,7 +30,7 @@ def persistent_url(server_binary: Path) -> Iterator[str]:
         yield server.url
 
 
-@pytest.fixture(scope="module")  # an idle etcd would use the processor for the rest of the run
+@pytest.fixture(scope="module")  # even an idle etcd uses the processor
 def etcd_url() -> Iterator[str]:
     """A healthy etcd of three members for the tests of a file. Use `namespace` to be alone on it."""
     with start_cluster() as cluster:
