@@ -32,7 +32,7 @@ def persistent_url(server_binary: Path) -> Iterator[str]:
 
 @pytest.fixture(scope="module")  # even an idle etcd uses the processor
 def etcd_url() -> Iterator[str]:
-    """A healthy etcd of three members for the tests of a file. Use `namespace` to be alone on it."""
+    """A healthy etcd of three members, one for each file. Use `namespace` to be alone on it."""
     with start_cluster() as cluster:
         yield cluster.url
 
