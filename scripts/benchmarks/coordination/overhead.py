@@ -135,10 +135,12 @@ async def _tasks(stack: AsyncExitStack, url: str, quorum: Quorum | None) -> Stra
 
     async def step(_: int, result: str, work_s: float) -> None:
         args = {"result": result, "work_s": work_s}
-        answer = await (await client.verdicts.enqueue("step", args, quorum=quorum)).result(
-            TIMEOUT_S
-        )
-        if (answer.value if quorum else answer) != result:
+        if quorum:
+            handle = await client.verdicts.enqueue("step", args, quorum=quorum)
+            answer = (await handle.result(TIMEOUT_S)).value
+        else:
+            answer = await client.tasks.run("step", args, wait_timeout=TIMEOUT_S)
+        if answer != result:
             raise AssertionError(f"a step returned {answer!r} instead of {result!r}")
 
     return Strategy(step)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
-from coordq.coordination.gossip.model import GossipEvent
 from coordq.fleet.supervisor.calls import LeaderEvent
 from coordq.fleet.supervisor.membership.failure_detector import DetectorResult, FailureDetector
 from coordq.fleet.supervisor.membership.member_list import (
@@ -19,6 +19,10 @@ from coordq.fleet.supervisor.membership.member_list import (
     WorkerInfo,
 )
 from coordq.fleet.supervisor.membership.partition import read_detector_state
+
+if TYPE_CHECKING:
+    from coordq.coordination.gossip.model import GossipEvent
+
 
 BEAT_MS = 2000
 START_MS = 1_700_000_000_000
