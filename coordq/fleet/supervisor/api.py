@@ -123,9 +123,8 @@ class AsyncFleetAPI(AsyncAPIBase):
         """
         if size is not None and not is_whole(size, 1, EXPECTED_MAX):
             raise InvalidOption(
-                f"amount={size!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to "
-                "count.",
-                option="amount",
+                f"size={size!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to count.",
+                option="size",
             )
         await fleet_settings.set_expected_size(self._engine, self._store, size or 0)
 

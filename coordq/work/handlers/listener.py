@@ -104,7 +104,7 @@ class Listener(Handler):
             None if concurrency is None else whole("concurrency", concurrency, 1, CONCURRENCY_MAX)
         )
         """How many of its messages a worker process handles at once; None: as many as it can."""
-        self.visibility_s = to_seconds("visibility", visibility, zero=False)
+        self.visibility_s = to_seconds("visibility_timeout", visibility, zero=False)
         self.max_deliveries: int = max_deliveries
         self.signature.ignores_extra = True
         shape = self.signature.shape

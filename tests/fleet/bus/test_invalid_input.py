@@ -151,3 +151,12 @@ def test_a_decompression_bomb_is_refused() -> None:
 
     with pytest.raises(ValueError, match="longer than allowed"):
         bodies.load(bomb)
+
+
+@pytest.mark.parametrize("option", ["visibility_timeout", "idle_timeout", "max_deliveries"])
+def test_an_invalid_group_setting_is_named_as_written(client: Client, option: str) -> None:
+    """The caller searches their code for this word."""
+    given: dict[str, Any] = {option: -1}
+
+    with pytest.raises(CoordqError, match=f"^{option}=-1"):
+        client.bus.subscribe("a", **given)

@@ -155,7 +155,7 @@ def test_an_expected_size_replaces_the_count(client: Client, shard: ShardClient)
 @pytest.mark.parametrize("amount", [0, -1, 1.5, "5", True, 10**9])
 def test_an_invalid_size_is_refused(client: Client, amount: Any) -> None:
     """The quorum stays unchanged."""
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOption, match=r"^size="):
         client.fleet.set_expected_size(amount)
 
     assert not client.fleet.status().quorum.expected

@@ -125,8 +125,11 @@ BAD: dict[str, tuple[Make, str]] = {
     "fan-out that is no flag": (lambda a: a.on("a", fanout="yes")(hears), "True or False"),
     "no room at all": (lambda a: a.on("a", concurrency=0)(hears), "whole number from 1"),
     "half a message": (lambda a: a.on("a", concurrency=1.5)(hears), "whole number from 1"),
-    "no visibility": (lambda a: a.on("a", visibility_timeout=0)(hears), "visibility"),
-    "visibility in words": (lambda a: a.on("a", visibility_timeout="long")(hears), "visibility"),
+    "no visibility": (lambda a: a.on("a", visibility_timeout=0)(hears), "visibility_timeout="),
+    "visibility in words": (
+        lambda a: a.on("a", visibility_timeout="long")(hears),
+        "visibility_timeout=",
+    ),
     "no deliveries": (lambda a: a.on("a", max_deliveries=0)(hears), "max_deliveries"),
     "a negative timeout": (lambda a: a.on("a", timeout=-1)(hears), "timeout"),
     "what is no exception": (lambda a: a.on("a", retry_on="E")(hears), "exception classes"),

@@ -74,7 +74,7 @@ def test_next_runs_stops_at_the_end_of_the_schedule(client: Client) -> None:
     moments = [when.timestamp() for when in client.schedules.next_runs("s", 10)]
     assert moments == pytest.approx([now + 100 + 60 * n for n in range(4)], abs=0.01)
     assert client.schedules.next_runs("s", 0) == []
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOption, match=r"^limit=-1"):
         client.schedules.next_runs("s", -1)
 
 

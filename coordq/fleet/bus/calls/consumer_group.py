@@ -67,8 +67,8 @@ class ConsumerGroup(JSONFields):
             raise InvalidOption(f"Group {self.name!r}: give up to {PATTERNS_MAX} patterns.")
         for pattern in self.patterns:
             check_pattern(pattern)
-        _check_seconds("visibility", self.visibility_s, VISIBILITY_MIN_S, VISIBILITY_MAX_S)
-        _check_seconds("abandon", self.abandon_s, 0, ABANDON_MAX_S)
+        _check_seconds("visibility_timeout", self.visibility_s, VISIBILITY_MIN_S, VISIBILITY_MAX_S)
+        _check_seconds("idle_timeout", self.abandon_s, 0, ABANDON_MAX_S)
         whole("max_deliveries", self.max_deliveries, 1, DELIVERIES_MAX)
 
     @property

@@ -72,15 +72,14 @@ def rules(**given: Any) -> SessionRules:
         raise InvalidOption(
             f"order={order!r}: use one of {', '.join(calls.ORDERS)}.", option="order"
         )
-    spans = {name: to_seconds(name, given[name]) for name in ("idle", "keep", "deadline")}
     return SessionRules(
         order=order,
-        max_turns=whole("turns", given["turns"], 1, calls.TURNS_MAX),
+        max_turns=whole("max_turns", given["max_turns"], 1, calls.TURNS_MAX),
         max_bytes=whole("max_bytes", given["max_bytes"], 1, calls.BYTES_MAX),
-        max_participants=whole("max_people", given["max_people"], 1, calls.PEOPLE_MAX),
-        idle_s=spans["idle"] or calls.IDLE_S,
-        kept_s=spans["keep"],
-        deadline_s=spans["deadline"],
+        max_participants=whole("max_participants", given["max_participants"], 1, calls.PEOPLE_MAX),
+        idle_s=to_seconds("idle_timeout", given["idle_timeout"]) or calls.IDLE_S,
+        kept_s=to_seconds("retention", given["retention"]),
+        deadline_s=to_seconds("deadline", given["deadline"]),
     )
 
 

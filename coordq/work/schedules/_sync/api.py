@@ -146,7 +146,7 @@ class SchedulesAPI(APIBase):
 
     def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:
         """Returns the next runs in the schedule's time zone; for a paused one, as if resumed."""
-        whole("n", limit)
+        whole("limit", limit)
         seen, view = read_existing(self._engine, name)
         return _upcoming(view, now_ms=seen.now_ms, amount=limit)
 

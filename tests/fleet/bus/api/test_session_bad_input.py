@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
 from coordq import Client
 from coordq.base.ids import new_id
-from coordq.errors import AgentNotFound, CoordqError
+from coordq.errors import AgentNotFound, CoordqError, InvalidOption
 from coordq.fleet.bus.sessions._sync.api import Session
 from tests.fleet.bus.api.mailbox_helpers import NAMES, open_session, three_mailboxes
 from tests.raising import raises_code
@@ -80,3 +81,15 @@ def test_mistakes_get_an_error_with_a_code(client: Client, how: str) -> None:
 
     assert caught.value.code != "coordq-error"
     assert len(str(caught.value)) > 20
+
+
+@pytest.mark.parametrize(
+    "option",
+    ["max_turns", "max_bytes", "max_participants", "idle_timeout", "retention", "deadline"],
+)
+def test_an_invalid_rule_is_named_as_the_caller_wrote_it(client: Client, option: str) -> None:
+    """The caller searches their code for this word."""
+    given: dict[str, Any] = {option: -1}
+
+    with pytest.raises(InvalidOption, match=f"^{option}=-1"):
+        client.sessions.open("a", **given)

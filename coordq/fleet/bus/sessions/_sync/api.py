@@ -367,11 +367,11 @@ class SessionsAPI(APIBase):
         """
         rules = arguments.rules(
             order=order,
-            turns=max_turns,
+            max_turns=max_turns,
             max_bytes=max_bytes,
-            max_people=max_participants,
-            idle=idle_timeout,
-            keep=retention,
+            max_participants=max_participants,
+            idle_timeout=idle_timeout,
+            retention=retention,
             deadline=deadline,
         )
         session_id = new_id(randrange(self._shards)) if id is None else arguments.check_session(id)
