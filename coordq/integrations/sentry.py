@@ -30,7 +30,7 @@ _failed_run: Final[ContextVar[tuple[Context, sentry_sdk.Scope] | None]] = Contex
 
 
 class SentryMiddleware(Middleware):
-    """Gives each run its own Sentry scope, and sends an event when a task fails for good.
+    """Gives each run its own Sentry scope, and sends an event when a task becomes a dead letter.
 
     The application calls `sentry_sdk.init` when its tasks are imported; without that call nothing
     is sent. Put this middleware first, so that the others run inside its scope.

@@ -70,7 +70,7 @@ def test_event_of_an_expired_lease(shell: Shell, client: Client) -> None:
     [
         ("retrying", "1500", "failed, retried in 1.5s"),
         ("snoozed", "60000", "postponed by its handler, continues in 1m"),
-        ("failed", "timeout", "failed for good, now a dead letter: timeout"),
+        ("failed", "timeout", "failed, now a dead letter: timeout"),
         ("released", "", "released by its worker, the attempt does not count: ready"),
         ("released", "17 w1/0", "released by w1/0, the attempt does not count: ready"),
         ("cancelling", "no need", "cancellation requested from its worker: no need"),

@@ -1,7 +1,7 @@
 """Chapter 4. Retries and dead letters.
 
-A task that raises is retried. A task that has failed for good is kept as a dead letter, which you
-can inspect and requeue.
+A task that raises is retried. A task that has used up its retries is kept as a dead letter,
+which you can inspect and requeue.
 """
 
 from __future__ import annotations

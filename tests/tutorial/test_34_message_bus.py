@@ -122,7 +122,7 @@ def test_nack_redelivers_a_message_after_a_delay(client: Client) -> None:
 
 
 def test_a_poison_message_becomes_a_dead_letter_and_can_be_requeued(client: Client) -> None:
-    """A message fails for good after `max_deliveries`, or at once with `reject`.
+    """A message is a dead letter after `max_deliveries`, or at once with `reject`.
 
     The reason is kept. `coordq bus dead-letter requeue` delivers it again.
     """

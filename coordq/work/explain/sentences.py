@@ -374,8 +374,8 @@ def explain_waiting(task: Task, before: Sequence[tuple[str, str]], *, left: int,
     """
     if task.spec.fallback_for:
         return (
-            f"It is the fallback of task {task.spec.fallback_for}: it runs if that fails for good, "
-            "and is skipped otherwise."
+            f"It is the fallback of task {task.spec.fallback_for}: it runs if that task fails "
+            "and has no retries left, and is skipped otherwise."
         )
     left = max(left, len(before))
     of = max(of, left)

@@ -103,8 +103,9 @@ class Flow(FlowMetadata, FlowBase):
         need: how many parents must succeed. Failures of the others are ignored.
         first: like `need`, but the task starts without waiting for the other parents.
         cancel_losers: with `first`, cancel the other parents when the task starts.
-        fallback: runs in its place when it fails for good: a task, a (task, args) pair, a step, or
-            a list of these, tried in order. A fallback without arguments gets those of the task.
+        fallback: runs in its place when it fails with no retries left: a task, a (task, args)
+            pair, a step, or a list of these, tried in order. A fallback without arguments gets
+            those of the task.
         delay: seconds between the end of the parents and the start.
         options: as in coordq.TaskOptions.
 

@@ -23,7 +23,7 @@ class Milestone:
     """How many of these succeeded or were skipped."""
     status: MilestoneStatus
     """reached; on-time or late, by the expected time; open without a date or an expected time;
-    missed when the date has passed, or a task that it needs has failed for good."""
+    missed when the date has passed, or a task that it needs has become a dead letter."""
     by_ms: int = 0
     """Its date, in milliseconds since 1970; 0: none."""
     expected_ms: int = 0

@@ -65,7 +65,7 @@ class PlannedStep:
     cancel_losers: bool = False
     """Whether an early start cancels the other parents."""
     fallback: str | None = None
-    """The id of the step that runs in its place when it fails for good."""
+    """The id of the step that runs in its place when it fails with no retries left."""
     is_fallback: bool = False
     """Whether it is the fallback of another step. Then it has no parents."""
     signal: str = ""

@@ -18,7 +18,7 @@ Each value is a reference, or a list of references:
                 `=`, a part that does not exist is null.
     <ref>|<ref> the first that is not null; all are read as if they had a `?`
 
-If a task failed for good and has a fallback, its references mean the fallback, except for `!`.
+If a task is a dead letter and has a fallback, its references mean the fallback, except for `!`.
 This module only reads references and fills in values; `resolve_inputs.py` finds the results.
 """
 

@@ -84,7 +84,7 @@ class TaskSpec:
     """Edges to its children, as in lua/lib/edge_rules.lua; large numbers of them are stored
     apart."""
     fallback: str = ""
-    """The id of the task that runs if this one fails for good."""
+    """The id of the task that runs if this one fails with no retries left."""
     fallback_for: str = ""
     """The id of the task that this one is the fallback of."""
     delay_ms: int = 0

@@ -392,7 +392,7 @@ class MessageConsumer:
         self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
 
     async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> str:
-        """Reply with the handler's result, or with the error if it failed for good.
+        """Reply with the handler's result, or with the error if it is not tried again.
 
         Returns why the question must be delivered again, if Redis cannot store the result now.
         """

@@ -1,4 +1,4 @@
-"""`coordq rq`: takes over the jobs of RQ's queues for good."""
+"""`coordq rq`: takes over the jobs of RQ's queues permanently."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ rq_command = CLIGroup(
 @option("--dry-run", "Change nothing, and print the same report.", is_flag=True)
 @option("--serializer PATH", "json, or a dotted path. Default: pickle.", default="")
 def rq_move(cli: GlobalOptions, *, queue: str, to: str, dry_run: bool, serializer: str) -> None:
-    """Turn the queued and scheduled jobs of one of RQ's queues into tasks, for good.
+    """Turn the queued and scheduled jobs of one of RQ's queues into tasks, permanently.
 
     The function of each job is imported from this folder. Jobs that cannot become tasks stay in
     RQ, and are named with the reason. --url defaults to COORDQ_URL, RQ_REDIS_URL or

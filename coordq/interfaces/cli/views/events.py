@@ -98,7 +98,7 @@ def _with_detail(event: Event, text: str) -> str:
 
 
 def _failed(event: Event) -> str:
-    return _with_detail(event, "failed for good, now a dead letter")
+    return _with_detail(event, "failed, now a dead letter")
 
 
 def _released(event: Event) -> str:

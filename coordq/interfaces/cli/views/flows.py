@@ -120,7 +120,7 @@ def step_rows(steps: Iterable[StepView]) -> list[Row]:
 
 
 def steps_needing_attention(flow: FlowView) -> list[StepView]:
-    """The steps that failed for good or that wait for an answer."""
+    """The steps that are dead letters or that wait for an answer."""
     return [*flow.failures(), *(step for step in flow.steps if step.state == "suspended")]
 
 

@@ -78,7 +78,7 @@ def dead_letter_purge(
     all: bool,
     yes: bool,
 ) -> None:
-    """Delete dead letters for good; at most 10,000 at once."""
+    """Delete dead letters permanently; at most 10,000 at once."""
     from coordq.work.tasks.dead_letters.calls import describe_kept
 
     check_selection(ids, filtered=all or bool(queue or name or older_than))
@@ -86,7 +86,7 @@ def dead_letter_purge(
     selected += f" named {name}" if name else ""
     selected += f" of queue {queue}" if queue else ""
     selected += f" older than {format_duration(older_than * 1000)}" if older_than else ""
-    confirm(f"Delete {selected} for good?", yes=yes)
+    confirm(f"Delete {selected} permanently?", yes=yes)
     kept: dict[str, str] = {}
     deleted = cli.client.dead_letters.purge(
         *ids,

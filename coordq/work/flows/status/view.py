@@ -64,7 +64,7 @@ class StepView(JSONFields):
     result: Any = None
     error: dict[str, Any] | None = None
     fallback: str | None = None
-    """The id of the step that runs in its place when it fails for good."""
+    """The id of the step that runs in its place when it fails with no retries left."""
     is_callback: bool = False
     """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
     callback_on: str = ""
@@ -158,7 +158,7 @@ class FlowView(JSONFields):
         return next((self.effective_step(step) for step in found), None)
 
     def failures(self) -> tuple[StepView, ...]:
-        """The steps that failed for good and were not replaced by a fallback."""
+        """The steps that failed with no retries left, and were not replaced by a fallback."""
         failed = (step for step in self.steps if step.state == TaskState.FAILED)
         return tuple(step for step in failed if self.effective_step(step) is step)
 

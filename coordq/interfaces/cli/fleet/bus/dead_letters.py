@@ -86,9 +86,9 @@ def bus_dead_letter_requeue(
 def bus_dead_letter_purge(
     cli: GlobalOptions, *, ids: tuple[str, ...], group: str, channel: str, all: bool, yes: bool
 ) -> None:
-    """Delete dead letters of the bus for good."""
+    """Delete dead letters of the bus permanently."""
     what = pluralize(len(set(ids)), "dead letter") if ids else "all matching dead letters"
-    confirm(f"Delete {what} for good?", yes=yes)
+    confirm(f"Delete {what} permanently?", yes=yes)
     selected = _select(cli.client, ids, group, channel, everything=all)
     deleted = cli.client.bus.dead_letters.purge(*selected) if selected else 0
     print_changed(cli, "deleted", deleted, ids)
