@@ -95,7 +95,10 @@ def api_pages() -> dict[str, str]:
             f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
             f"::: {twin}\n{NO_HEADING}"
         )
-    pages["errors"] = f"# Errors\n\n::: coordq.errors\n{NO_HEADING}"
+    pages["errors"] = (
+        "# Errors\n\n[The table of errors](../client.md#errors) lists all codes.\n\n"
+        f'::: coordq.errors\n{NO_HEADING}      filters: ["!^_", "!^CODES$"]\n'
+    )
     pages["testing"] = f"# Testing\n\n::: coordq.testing\n{NO_HEADING}"
     return pages
 

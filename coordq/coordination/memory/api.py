@@ -389,8 +389,14 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
     ) -> AddedEntry:
         """Remembers a decision with each vote and reason, as an `expert_consensus`; see `add`.
 
-        votes: an ExpertVote, or a dict of its fields, for each agent; or only counts, such as
-            `{"for": 3, "against": 1}`. The same decision with other votes is another entry.
+        Args:
+            decision: what was decided.
+            votes: an ExpertVote, or a dict of its fields, for each agent; or only counts, such as
+                `{"for": 3, "against": 1}`. The same decision with other votes is another entry.
+            rationale: why.
+            tags: as for `add`.
+            importance: as for `add`.
+            scope: as for `add`.
         """
         validation.check_text("decision", decision)
         data = records.consensus_data(votes, rationale)

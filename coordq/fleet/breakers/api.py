@@ -108,10 +108,15 @@ class AsyncBreakersAPI(AsyncAPIBase):
     ) -> T:
         """Makes a guarded call, and repeats it when it fails.
 
-        retries: how often. In ten seconds a process retries at most a fifth of its calls to a
-            subject, or three of them, so that failures do not cascade.
-        delay: seconds before the first retry. It doubles each time, and is randomized.
-        Other arguments are those of `guard`.
+        Args:
+            subject: what is called, such as "openai".
+            function: makes the call; it takes no arguments.
+            retries: how often. In ten seconds a process retries at most a fifth of its calls to a
+                subject, or three of them, so that failures do not cascade.
+            delay: seconds before the first retry. It doubles each time, and is randomized.
+            ignore: as for `guard`.
+            concurrency: as for `guard`.
+            wait_timeout: as for `guard`.
 
         Raises the error of the last attempt. Exceptions in `ignore`, BreakerOpen and BulkheadFull
         are not retried.

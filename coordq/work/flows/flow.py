@@ -215,11 +215,14 @@ class Flow(FlowMetadata, FlowBase):
     ) -> Step:
         """Add a step that compares the answers of others; it returns `coordq.synthesize` as JSON.
 
-        of: a group or a list of steps; each is an agent, named by its key.
-            One that returns {"value": ..., "role": ..., "owner": ..., "model": ...} has these in
-            `voters`, and `warnings` says which are the same for all.
-        same: when answers are equal: json, or casefold for texts. Options as for `task`.
-        at_least: the step fails if fewer agents answer; 1 by default.
+        Args:
+            key: the name of the step in the flow.
+            of: a group or a list of steps; each is an agent, named by its key. One that returns
+                {"value": ..., "role": ..., "owner": ..., "model": ...} has these in `voters`, and
+                `warnings` says which are the same for all.
+            same: when answers are equal: json, or casefold for texts.
+            at_least: the step fails if fewer agents answer; 1 by default.
+            **options: as for `task`.
         """
         args, inputs = synthesis_args(self.name, check_key(self.name, key), of, same, at_least)
         edge_options = pop_edge_options(options)

@@ -292,19 +292,23 @@ class Agent:
     ) -> Callable[[F], F]:
         """Call a function for messages: `@agent.on("orders.*")`, `@agent.on()` for the mailbox.
 
-        pattern: one or several topics; `*` stands for one word, `**` at the end for any number.
-            None: messages to the agent itself, and to all agents.
-        kind: in a mailbox, only messages of this kind; "": those of all other kinds.
-        group: listeners with the same group share its messages. By default all workers with this
-            function do, so each message is handled once. fanout: each worker process gets all of
-            them.
-        ordered: handle one message of each topic at a time, in order, across all workers.
-        concurrency: how many at once in one worker process; None: as many as it has room for.
-        visibility_timeout: seconds after which another worker gets the message if the first one
-            stops responding. Default: 30, or what was set for the group if that is more.
-        max_deliveries: tries before a message is a dead letter. Default: what was set for the
-            group, or else 9; in a mailbox 5.
-        timeout: of one run, in seconds; 0: none. backoff, retry_on, no_retry_on: as for a task.
+        Args:
+            pattern: one or several topics; `*` stands for one word, `**` at the end for any number.
+                None: messages to the agent itself, and to all agents.
+            kind: in a mailbox, only messages of this kind; "": those of all other kinds.
+            group: listeners with the same group share its messages. By default all workers with
+                this function do, so each message is handled once.
+            fanout: each worker process gets all messages.
+            ordered: handle one message of each topic at a time, in order, across all workers.
+            concurrency: how many at once in one worker process; None: as many as it has room for.
+            visibility_timeout: seconds after which another worker gets the message if the first one
+                stops responding. Default: 30, or what was set for the group if that is more.
+            max_deliveries: tries before a message is a dead letter. Default: what was set for the
+                group, or else 9; in a mailbox 5.
+            timeout: of one run, in seconds; 0: none.
+            backoff: as for a task.
+            retry_on: as for a task.
+            no_retry_on: as for a task.
 
         Returns the function unchanged. Raises InvalidInput (invalid-agent).
         """

@@ -229,10 +229,14 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
     ) -> None:
         """Report progress: `done` of `total`. This is cheap; only the last report is kept.
 
-        unit: what is counted, such as "files". blockers: what the task needs from others;
-            `blocked` also returns past solutions.
-        remaining: seconds (or a timedelta) until the end; by default estimated from the speed so
-            far.
+        Args:
+            done: how much is done.
+            total: how much there is in all.
+            message: what the task is doing.
+            unit: what is counted, such as "files".
+            blockers: what the task needs from others; `blocked` also returns past solutions.
+            remaining: seconds (or a timedelta) until the end; by default estimated from the speed
+                so far.
 
         Raises InvalidInput when a number is not finite, or a text is not text.
         """

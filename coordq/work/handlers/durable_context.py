@@ -171,12 +171,15 @@ class DurableContext:
         It is cancelled with this task. In a flow it becomes a part of the flow, which ends only
         after it. Make all tasks that belong together before you wait for them.
 
-        key: its name among the tasks of this one, and in a flow its name there; by default it
-            follows from the order of calls.
-        after: ids of tasks that must succeed first.
-        detached: it goes on when this task or its flow is cancelled, is no part of the flow, and
-            its result is kept beyond result_ttl only once it has been waited for.
-        options: as in coordq.TaskOptions.
+        Args:
+            task: its name, or its function.
+            args: its arguments.
+            key: its name among the tasks of this one, and in a flow its name there; by default it
+                follows from the order of calls.
+            after: ids of tasks that must succeed first.
+            detached: it goes on when this task or its flow is cancelled, is no part of the flow,
+                and its result is kept beyond result_ttl only once it has been waited for.
+            **options: as in coordq.TaskOptions.
 
         Raises Refused (flow-ended, dependency-cycle), RedisFull and InvalidInput, whose code is
         spawn-key-reused if the key was used with another task or other arguments, in this run or an
@@ -207,11 +210,13 @@ class DurableContext:
     ) -> Any:
         """Wait until tasks have ended, without holding a slot; returns their results, in order.
 
-        tasks: ids or handles; for a single one the result is a single one. If the fallback of a
-            failed task runs, its result counts.
-        timeout: seconds, or a timedelta.
-        return_errors: return TaskFailed and TaskCancelled among the results, instead of raising the
-            first.
+        Args:
+            tasks: ids or handles; for a single one the result is a single one. If the fallback of a
+                failed task runs, its result counts.
+            timeout: seconds, or a timedelta.
+            key: tells this wait from others for the same tasks.
+            return_errors: return TaskFailed and TaskCancelled among the results, instead of raising
+                the first.
 
         Raises TaskFailed, TaskCancelled, WaitExpired, TaskNotFound. If tasks would wait for each
         other, one of them becomes a dead letter, with the reason `dependency-cycle`.
@@ -245,8 +250,10 @@ class DurableContext:
 
         Each call needs an approval of its own, also with the same key.
 
-        key: what is to be approved. Without one, an approval holds only for the code that asked:
-            it is asked for again after a deploy has changed the handler.
+        Args:
+            key: what is to be approved. Without one, an approval holds only for the code that
+                asked: it is asked for again after a deploy has changed the handler.
+            timeout: seconds, or a timedelta.
 
         Raises ApprovalRejected, WaitExpired.
         """

@@ -60,8 +60,10 @@ class MessagingContext:
     def reply(self, body: Any, *, last: bool = True) -> Any:
         """Reply to the message that is handled, with any JSON value.
 
-        last: False for a part of the reply; more parts follow. Without a call of this method, the
-            reply is what the handler returns.
+        Args:
+            body: the reply, or a part of it.
+            last: False for a part of the reply; more parts follow. Without a call of this method,
+                the reply is what the handler returns.
 
         Raises InvalidInput (invalid-message) when nobody waits for a reply, PayloadTooLarge.
         """

@@ -241,11 +241,18 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         Each event is kept once, by the first rule in the order of names that matches. Its entry has
         the tags `task-event` and the event's kind. A rule of the same name is replaced.
 
-        events: any of running, succeeded, failed, retrying, cancelled, skipped, released, crashed,
-            lease-expired, approved, rejected and requeued.
-        task, queue: names, in which * stands for any text.
-        scope: as for `add`; "agent" is the one that ran the task; events without one are skipped.
-        payloads: also keeps the first 500 characters of arguments and result, which may be secret.
+        Args:
+            name: the name of the rule.
+            events: any of running, succeeded, failed, retrying, cancelled, skipped, released,
+                crashed, lease-expired, approved, rejected and requeued.
+            task: the name of the tasks, in which * stands for any text.
+            queue: the name of their queue, likewise.
+            importance: as for `add`.
+            tags: as for `add`.
+            scope: as for `add`; "agent" is the one that ran the task; events without one are
+                skipped.
+            payloads: also keeps the first 500 characters of arguments and result, which may be
+                secret.
 
         Raises Refused beyond 100 rules.
         """
@@ -278,8 +285,9 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
     async def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
         """Gives idle agents with a clearly better track record at similar tasks the first claim.
 
-        head_start: for so many seconds, at most 10, worse agents leave a new task to them; after
-            that anybody takes it. 0 ends the preference within ten seconds.
+        Args:
+            head_start: for so many seconds, at most 10, worse agents leave a new task to them;
+                after that anybody takes it. 0 ends the preference within ten seconds.
 
         It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
         fewer than three such runs, or with none in the last ten minutes, leaves nothing to others.

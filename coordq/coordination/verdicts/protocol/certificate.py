@@ -41,8 +41,10 @@ class Certificate:
     def verify(self, judge_list: JudgeList) -> None:
         """Checks it offline. Raises InvalidInput (invalid-certificate).
 
-        judge_list: a list that you trust, of the version of the decision or a later one. With a
-            later one, at most f signers may have left or been excluded: their keys prove nothing.
+        Args:
+            judge_list: a list that you trust, of the version of the decision or a later one. With a
+                later one, at most f signers may have left or been excluded: their keys prove
+                nothing.
 
         Check yourself that `decision` has the task, arguments and request id that you expect.
         """

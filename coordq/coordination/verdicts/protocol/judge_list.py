@@ -251,8 +251,10 @@ class JudgeList(JSONFields):
     def decode(cls, data: bytes, operator_public_key: str | None = None) -> JudgeList:
         """Reads a list and checks its signature. Raises InvalidInput (invalid-judge-list).
 
-        operator_public_key: must have signed the list. Without it you trust the source of
-            `data`, because anybody can sign a list with a key of their own.
+        Args:
+            data: the encoded list.
+            operator_public_key: must have signed the list. Without it you trust the source of
+                `data`, because anybody can sign a list with a key of their own.
         """
         if operator_public_key is not None:
             check_public_key(operator_public_key, of="the operator")

@@ -98,13 +98,18 @@ class BusAPI(APIBase):
     ) -> PublishResult:
         """Publishes a message to a topic, for each consumer group that subscribes to it.
 
-        on_full: what happens when groups have not acknowledged enough. "wait" waits `timeout`
-            seconds for room (None: without limit), "reject" raises ChannelFull, "shed" removes
-            unread low-priority messages, and drops this one if that is not enough.
-        once: publishes nothing if a message with the same `id` went to this topic in the last five
-            minutes. Make the id with `derive_id` or coordq.new_id().
-        causal: this message depends on all that the context has sent or received. Subscriptions
-            with order="causal" receive it after those.
+        Args:
+            topic: words with dots, such as `orders.created`.
+            body: any JSON value.
+            on_full: what happens when groups have not acknowledged enough. "wait" waits `timeout`
+                seconds for room (None: without limit), "reject" raises ChannelFull, "shed" removes
+                unread low-priority messages, and drops this one if that is not enough.
+            timeout: seconds to wait for room; see `on_full`.
+            once: publishes nothing if a message with the same `id` went to this topic in the last
+                five minutes. Make the id with `derive_id` or coordq.new_id().
+            causal: this message depends on all that the context has sent or received. Subscriptions
+                with order="causal" receive it after those.
+            **envelope: the fields below.
 
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
         causation_id, trace (a W3C traceparent), schema, id; expires: seconds or a timedelta after
@@ -293,13 +298,19 @@ class BusAPI(APIBase):
     ) -> RoutedSendResult:
         """Sends a message to the agents that a text concerns most.
 
-        text: what the message is about, in natural language. It is compared with the interests and
-            capabilities of agents, and with declared routes, which may name topics.
-        top: how many agents receive the message, 1 to 16.
-        threshold: how similar they must be, -1 to 1. Default: as set by `client.routing.configure`.
-        fallback: the agent or topic (with a dot, or as `topic:<word>`) that receives the message
-            when nobody is similar enough. Default: as set by `client.routing.configure`.
-        Other arguments are those of `publish`, except id, once and causal.
+        Args:
+            text: what the message is about, in natural language. It is compared with the interests
+                and capabilities of agents, and with declared routes, which may name topics.
+            body: any JSON value.
+            top: how many agents receive the message, 1 to 16.
+            threshold: how similar they must be, -1 to 1. Default: as set by
+                `client.routing.configure`.
+            fallback: the agent or topic (with a dot, or as `topic:<word>`) that receives the
+                message when nobody is similar enough. Default: as set by
+                `client.routing.configure`.
+            on_full: as for `publish`.
+            timeout: as for `publish`.
+            **envelope: as for `publish`, without id, once and causal.
 
         It skips the sender, agents to which the topology does not let it send, agents that are
         offline without a stand-in, whose breaker `agent:<name>` is open, or whose mailbox is full.
@@ -397,28 +408,29 @@ class BusAPI(APIBase):
     ) -> Subscription:
         """Receives what is published from now on to topics that match, such as `orders.*`.
 
-        patterns: `*` stands for one word, `**` at the end for any number. `@<agent>` is the mailbox
-            of an agent. Without patterns an existing group stays as it is. A group has the
-            patterns of all its live consumers.
-        group: the consumers of a group share its messages. Default: a group of its own, which
-            receives all messages and ends with the subscription. An existing group keeps the
-            settings that are not given; the defaults below are those of a new one.
-        consumer: a name that stays the same after a restart, to receive at once what this consumer
-            had not acknowledged.
-        prefetch: how many messages are fetched at a time at most. A consumer fetches what it
-            handles in 50 ms, so a slow one fetches only what `receive` returns.
-        visibility_timeout: seconds until a message that is not acknowledged is given to another
-            consumer. Default: 30.
-        max_deliveries: after so many a message is a dead letter. Default: 5.
-        ordered: delivers the messages of a topic one at a time, in order.
-        idle_timeout: seconds without any consumer after which a group is deleted. Default: a day.
-            0: never.
-        order: "causal" makes this the only consumer of the group. It receives each message after
-            those that it depends on, which publishers declare with `causal=`.
-        causal_timeout: seconds for which a message waits for those. Default: 5. After that
-            `delivery.missing` names what did not come, and there is an event bus-order-gap.
-        causal_buffer_size: how many messages may wait so. Default: 256.
-        causal: what is published with this context depends on all that is received here.
+        Args:
+            *patterns: `*` stands for one word, `**` at the end for any number. `@<agent>` is the
+                mailbox of an agent. Without patterns an existing group stays as it is. A group has
+                the patterns of all its live consumers.
+            group: the consumers of a group share its messages. Default: a group of its own, which
+                receives all messages and ends with the subscription. An existing group keeps the
+                settings that are not given; the defaults below are those of a new one.
+            consumer: a name that stays the same after a restart, to receive at once what this
+                consumer had not acknowledged.
+            prefetch: how many messages are fetched at a time at most. A consumer fetches what it
+                handles in 50 ms, so a slow one fetches only what `receive` returns.
+            visibility_timeout: seconds until a message that is not acknowledged is given to another
+                consumer. Default: 30.
+            max_deliveries: after so many a message is a dead letter. Default: 5.
+            ordered: delivers the messages of a topic one at a time, in order.
+            idle_timeout: seconds without any consumer after which a group is deleted. Default: a
+                day. 0: never.
+            order: "causal" makes this the only consumer of the group. It receives each message
+                after those that it depends on, which publishers declare with `causal=`.
+            causal_timeout: seconds for which a message waits for those. Default: 5. After that
+                `delivery.missing` names what did not come, and there is an event bus-order-gap.
+            causal_buffer_size: how many messages may wait so. Default: 256.
+            causal: what is published with this context depends on all that is received here.
 
         Raises InvalidInput (invalid-topic, invalid-name), InvalidOption, NotFound
         (group-not-found); with order="causal" Conflict when the group has another consumer.

@@ -351,17 +351,21 @@ class AsyncSessionsAPI(AsyncAPIBase):
         deadline: float | timedelta = 0,
         id: str | None = None,  # noqa: A002 - that is what it is
     ) -> AsyncSession:
-        """Opens a session about a subject: any JSON.
+        """Opens a session about a subject.
 
-        participants: agents that take part from the start, as names, (name, role) or a mapping.
-            Each must have a mailbox.
-        agent: who opens it, takes part, and speaks through the returned object.
-        order: "free", or "round-robin": participants speak in turn, in the order of joining.
-        max_turns, max_bytes, max_participants: limits of the session.
-        idle_timeout: it closes after this many seconds without a turn.
-        deadline: it closes after this many seconds in any case. 0: never.
-        retention: seconds for which it is kept after it has closed.
-        id: from coordq.new_id(). Opening the same id again has no effect.
+        Args:
+            about: its subject: any JSON.
+            participants: agents that take part from the start, as names, (name, role) or a mapping.
+                Each must have a mailbox.
+            agent: who opens it, takes part, and speaks through the returned object.
+            order: "free", or "round-robin": participants speak in turn, in the order of joining.
+            max_turns: how many turns it may have.
+            max_bytes: how large its turns may be together.
+            max_participants: how many agents may take part.
+            idle_timeout: it closes after this many seconds without a turn.
+            retention: seconds for which it is kept after it has closed.
+            deadline: it closes after this many seconds in any case. 0: never.
+            id: from coordq.new_id(). Opening the same id again has no effect.
 
         Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name, invalid-message),
         InvalidOption.

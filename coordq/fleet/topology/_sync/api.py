@@ -57,14 +57,16 @@ class TopologyAPI(APIBase):
     ) -> TopologyVersion:
         """Sets the topology. This process follows at once, others within a second.
 
-        kind: mesh, star, ring, tree, groups or graph; auto for one that the leading supervisor
-            adapts to size and load; or a complete coordq.Topology.
-        members: names of agents. Default: all that are online.
-        expected_version: the version that must be set now; 0 for none.
-        by, reason: for the event and the history.
-        Other options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
-        `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
-        `in_flight` and `adapt`. See coordq.Topology.
+        Args:
+            kind: mesh, star, ring, tree, groups or graph; auto for one that the leading supervisor
+                adapts to size and load; or a complete coordq.Topology.
+            members: names of agents. Default: all that are online.
+            expected_version: the version that must be set now; 0 for none.
+            by: who changes it, for the event and the history.
+            reason: why, for the event and the history.
+            **options: `hub` of a star; `fanout` or `reports` of a tree; `group_size` or `groups`;
+                `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `non_members`,
+                `in_flight` and `adapt`. See coordq.Topology.
 
         Raises InvalidInput (invalid-topology, invalid-name), which names the agents concerned, and
         Conflict; with a consensus store NoMajority and WrongConsensusStore, else NotReplicated.

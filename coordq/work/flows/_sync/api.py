@@ -113,10 +113,11 @@ class FlowsAPI(APIBase):
     ) -> FlowHandle:
         """Submits a flow, completely or not at all, and starts it.
 
-        flow: a coordq.Flow, which can be run several times; or the plan of one, which has one
-            effect however often it is run.
-        force: also while the fleet is read-only.
-        durability: as in coordq.TaskOptions.
+        Args:
+            flow: a coordq.Flow, which can be run several times; or the plan of one, which has one
+                effect however often it is run.
+            force: also while the fleet is read-only.
+            durability: as in coordq.TaskOptions.
 
         Raises InvalidFlow and other InvalidInput, ReadOnly, RedisFull, NotReplicated,
         RedisUnreachable.

@@ -111,8 +111,8 @@ class TasksAPI(APIBase):
     ) -> TaskHandle[Any]:
         """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
 
-        depends_on: ids or handles of tasks that must succeed first. When one of them fails or is
-            cancelled, this task is cancelled. To pass results on, use `client.flows`.
+        `depends_on` takes ids or handles of tasks that must succeed first. When one of them fails
+        or is cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
         NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.

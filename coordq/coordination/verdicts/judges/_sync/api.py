@@ -63,10 +63,14 @@ class JudgesAPI:
     ) -> JudgeList:
         """Returns the latest list. Raises NotFound (judge-not-found) if there is none.
 
-        operator_public_key: must have signed the list. Default: COORDQ_OPERATOR_PUBLIC_KEY.
-            Without both a file is trusted. The store is not, as any worker can write there: that
-            raises InvalidSetting, unless this client has checked or changed the list before.
-        stale: one voter of the store is enough; it returns the newest list seen so far.
+        Args:
+            group: each group has its own list.
+            file: where the list is. Default: COORDQ_JUDGES_FILE, and without that etcd.
+            operator_public_key: must have signed the list. Default: COORDQ_OPERATOR_PUBLIC_KEY.
+                Without both a file is trusted. The store is not, as any worker can write there:
+                that raises InvalidSetting, unless this client has checked or changed the list
+                before.
+            stale: one voter of the store is enough; it returns the newest list seen so far.
 
         Raises InvalidInput (invalid-judge-list) for a forged list, and one older than this client
         has seen.
