@@ -181,6 +181,7 @@ BAD = {
     "a topic of coordq's": (["bus", "publish", "task.done"], 2, "is reserved"),
     "two bodies": (["bus", "publish", "a", "x=1", "--text", "y"], 2, "Give the body only once"),
     "no JSON": (["bus", "publish", "a", "--body", "{"], 2, "For plain text use --text"),
+    "a bare word": (["bus", "ask", "@ada", "hello"], 2, "For plain text use --text"),
     "no such file": (["bus", "publish", "a", "--file", "/no/file"], 2, "cannot be read"),
     "a file and a body": (
         ["bus", "publish", "a", "x=1", "--file", "-"],

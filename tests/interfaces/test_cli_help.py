@@ -114,6 +114,8 @@ def test_the_command_line_stays_small() -> None:
         ("beat", "supervisor"),
         ("verdicts show", "judges"),
         ("task list", "coordq list"),
+        ("flow approve", "coordq approve"),
+        ("bus send", "bus publish"),
         ("agent find", "agent list"),
         ("schedule rm", "delete"),
         ("status", "fleet status"),

@@ -21,6 +21,8 @@ _INSTEAD_OF_CELERY: Final = {
 }
 _INSTEAD_IN_GROUP: Final = {
     ("agent", "find"): "agent list",
+    ("bus", "send"): "bus publish",
+    ("bus", "subscribe"): "bus tail",
     ("bus", "topics"): "bus list",
     ("consensus", "members"): "consensus status",
     ("coordq", "dead"): "queue dead-letter",
@@ -33,6 +35,7 @@ _INSTEAD_IN_GROUP: Final = {
         ("task", name): f"coordq {name}"
         for name in ("enqueue", "list", "show", "result", "why", "cancel", "retry")
     },
+    **{("flow", name): f"coordq {name}" for name in ("approve", "reject", "signal", "why")},
 }
 """For a command that people expect in a group, and that has another name or place."""
 _SYNONYMS: Final = {"dead": "dead-letter", "rm": "delete", "status": "show"}

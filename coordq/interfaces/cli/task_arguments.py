@@ -54,6 +54,7 @@ def _parse_pair(pair: str, option: str) -> tuple[str, Any]:
     key, equals, text = pair.partition("=")
     if not equals:
         forms = f"key=value, key:=json or key=@file, or all arguments as JSON with {option}"
+        forms += ". For plain text use --text" if option == "--body" else ""
         raise InvalidArguments(f"{pair!r} is not an argument: write {forms}.", argument=pair)
     is_json = key.endswith(":")
     key = key.removesuffix(":")
