@@ -13,7 +13,7 @@ from coordq.base.ids import is_id
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.wording import did_you_mean
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
 from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_spec
 
@@ -128,6 +128,7 @@ INSTEAD_OF: Final = {
     "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
     "soft_time_limit": "use 'timeout'",
     "time_limit": "use 'timeout'",
+    "timezone": "a schedule takes 'tz'",
 }
 """Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
 
@@ -346,6 +347,14 @@ class TaskTemplate:
 
 def make_template(name: str, options: TaskOptions) -> TaskTemplate:
     """Make the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
+    if callable(name):
+        raise InvalidInput(
+            f"{name!r:.80} is not the name of a task: give the name as text, or enqueue an "
+            "@agent.task function with its own `enqueue(client, ...)`.",
+            code="invalid-name",
+            kind="task",
+            name=name,
+        )
     check_name("task", name)
     unique = unique_digest(name, options.unique) if options.unique is not None else ""
     spec = TaskSpec(

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent
+from coordq import Agent, Client
 from coordq.errors import InvalidArguments, InvalidInput
 from coordq.testing import FakeContext
 
@@ -35,6 +35,20 @@ def test_methods_of_celery_name_their_counterpart(name: str, advice: str) -> Non
     """They stay missing attributes, and a task can still be copied."""
     with pytest.raises(AttributeError, match=re.escape(advice)):
         getattr(copy.copy(charge), name)
+
+
+def test_a_function_in_place_of_a_name_points_to_its_enqueue(client: Client) -> None:
+    """Flows and schedules take the function, and so does RQ's `enqueue`."""
+    mistake: Any = charge
+
+    with pytest.raises(InvalidInput, match=re.escape("enqueue(client, ...)")):
+        client.tasks.enqueue(mistake, {"amount": 1})
+
+
+def test_the_time_zone_of_a_schedule_is_not_taken_for_a_timeout(client: Client) -> None:
+    """The most similar name is the wrong one."""
+    with pytest.raises(InvalidInput, match="takes 'tz'"):
+        client.schedules.add("daily", "charge", cron="@daily", timezone="UTC")
 
 
 def test_an_option_among_the_arguments_points_to_options() -> None:
