@@ -356,8 +356,8 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     InvalidSetting: {
         "no-consensus-store": (
-            "No consensus store is configured. Run `coordq consensus dev`, and set "
-            "COORDQ_CONSENSUS."
+            "This needs etcd; for the list of judges a file will do. Set COORDQ_CONSENSUS, or "
+            "COORDQ_JUDGES_FILE."
         ),
     },
     InvalidArguments: {

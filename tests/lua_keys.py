@@ -202,7 +202,6 @@ LUA_KEYS = {
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),
     "schedule:<name>": "A schedule and its last runs: HASH, see lua/schedules/set.lua.",
-    "schedules": "Schedules and when each is next due: ZSET, score in milliseconds.",
     "shed-nonce:<nonce>": "A call of shards/shed_task that has shed a task: STRING, expires.",
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
     "signal:<name>": (

@@ -59,7 +59,7 @@ def routes(root: str) -> str:
 
 
 def schedules(root: str) -> str:
-    """Names of all schedules: ZSET, see lua/schedules/set.lua."""
+    """Schedules and when each is next due: ZSET, score in milliseconds."""
     return f"{root}schedules"
 
 
