@@ -29,7 +29,11 @@ plugins:
           paths: [.]
           options:
             docstring_section_style: list
-            filters: ["!^_", "^__init__$", "!^for_client$"]
+            filters:
+              - "!^_"
+              - "^__init__$"
+              # Methods that only other parts of coordq call.
+              - "!^(for_client|for_handler|begin_call|end_call|needs_refresh|check_result|internal)$"
             inherited_members: true
             line_length: 100
             members_order: source

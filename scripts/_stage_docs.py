@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import pkgutil
 import re
 import shutil
 from collections.abc import Iterator
@@ -81,6 +82,22 @@ def written_pages() -> dict[Path, str]:
 # -- the API -------------------------------------------------------------------------------------
 
 
+def class_paths() -> dict[str, str]:
+    """The dotted path of each class of coordq, by its name. No name occurs twice."""
+    return {
+        name: ".".join([*file.relative_to(ROOT).with_suffix("").parts, name])
+        for file in sorted((ROOT / "coordq").rglob("*.py"))
+        for name in re.findall(r"^class (\w+)", file.read_text(), re.MULTILINE)
+    }
+
+
+def returned_names(path: str) -> list[str]:
+    """The words in the return types of the public methods of a class."""
+    methods = inspect.getmembers(pkgutil.resolve_name(path), inspect.isfunction)
+    hints = (one.__annotations__.get("return", "") for name, one in methods if name[0] != "_")
+    return sorted(set(re.findall(r"\w+", " ".join(hints))))
+
+
 def api_pages() -> dict[str, str]:
     """Pages that mkdocstrings fills from docstrings. Async classes differ only by `await`."""
     pages = {name: f"# {title}\n" for name, (title, _) in NAME_PAGES.items()}
@@ -88,13 +105,22 @@ def api_pages() -> dict[str, str]:
         if not name.startswith("Async") and module != "coordq.errors":
             page = next(one for one, (_, parts) in NAME_PAGES.items() if module.startswith(parts))
             pages[page] += f"\n::: coordq.{name}\n"
+    apis = {}
     for name, path in features.CLIENT_ATTRIBUTES.items():
         package, _, rest = path.rpartition(".")
-        twin = f"{package}._sync.{rest.replace(':Async', '.')}"
+        apis[name] = f"{package}._sync.{rest.replace(':Async', '.')}"
         pages[name] = (
             f"# client.{name}\n\nThe async client has the same methods, with `await`.\n\n"
-            f"::: {twin}\n{NO_HEADING}"
+            f"::: {apis[name]}\n{NO_HEADING}"
         )
+    paths = class_paths()
+    pages["bus"] += f"\n::: {paths['BusDeadLettersAPI']}\n"
+    # What methods return is often not exported. It goes on the first page that returns it.
+    left = {name: path for name, path in paths.items() if name not in coordq._MODULE_OF}  # noqa: SLF001 - the public names
+    left = {name: path for name, path in left.items() if path not in apis.values()}
+    for page, api in (apis | {"client": paths["Client"]}).items():
+        for name in returned_names(api):
+            pages[page] += f"\n::: {left.pop(name)}\n" if name in left else ""
     pages["errors"] = (
         "# Errors\n\n[The table of errors](../client.md#errors) lists all codes.\n\n"
         f'::: coordq.errors\n{NO_HEADING}      filters: ["!^_", "!^CODES$"]\n'
