@@ -32,6 +32,7 @@ plugins:
             filters:
               - "!^_"
               - "^__init__$"
+              - "!^JSON_"
               # Methods that only other parts of coordq call.
               - "!^(for_client|for_handler|begin_call|end_call|needs_refresh|check_result|internal)$"
             inherited_members: true
