@@ -358,9 +358,9 @@ class Signature:
             check_result(body)
         except Exception as error:
             fault = "cannot be read back" if isinstance(error, ValueChanged) else "is not JSON"
+            why = "an `await` is missing" if inspect.isawaitable(value) else first_line(error)
             raise InvalidInput(
-                f"task {self.task!r} returned a {type(value).__name__} that {fault}:"
-                f" {first_line(error)}.",
+                f"task {self.task!r} returned a {type(value).__name__} that {fault}: {why}.",
                 code="result-not-json",
                 task=self.task,
             ) from error

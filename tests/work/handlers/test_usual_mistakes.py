@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import re
 from collections.abc import Callable
@@ -49,6 +50,15 @@ def test_the_time_zone_of_a_schedule_is_not_taken_for_a_timeout(client: Client) 
     """The most similar name is the wrong one."""
     with pytest.raises(InvalidInput, match="takes 'tz'"):
         client.schedules.add("daily", "charge", cron="@daily", timezone="UTC")
+
+
+def test_a_coroutine_as_the_result_points_to_await() -> None:
+    """In an async handler, every call of `ctx.client` has to be awaited."""
+    with (
+        closing(asyncio.sleep(0)) as result,
+        pytest.raises(InvalidInput, match="`await` is missing"),
+    ):
+        charge.handler.signature.dump_result(result)
 
 
 def test_an_option_among_the_arguments_points_to_options() -> None:
