@@ -282,7 +282,7 @@ def test_the_tutorial_lists_every_chapter() -> None:
     folder = ROOT / "tests" / "tutorial"
     chapters = sorted(path.name for path in folder.glob("test_*.py"))
     contents = (ROOT / "docs/start/tutorial.md").read_text()
-    listed = re.findall(r"^\| `(test_\w+\.py)` \|", contents, re.MULTILINE)
+    listed = re.findall(r"^\| \[`(test_\w+\.py)`\]\(\S+/\1\) \|", contents, re.MULTILINE)
 
     assert listed == chapters
     assert len({name.split("_")[1] for name in chapters}) == len(chapters)
