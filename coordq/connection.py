@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
-from coordq.base import features, settings
+from coordq.base.addresses import configured_consensus_url
 
 if TYPE_CHECKING:  # each function imports only its own client
     from coordq._sync.client import Client
@@ -40,7 +40,7 @@ def connect(
     from coordq._sync.client import Client
     from coordq.engine.sync_engine import open_engine
 
-    consensus = _consensus_url(consensus)  # a wrong one is refused before anything is opened
+    consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
     engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
     return Client(engine, consensus=consensus, gossip=gossip)
 
@@ -76,7 +76,7 @@ def connect_async(
 
     Arguments and errors are those of `coordq.connect`.
     """
-    consensus = _consensus_url(consensus)
+    consensus = configured_consensus_url(consensus)
 
     async def open_client() -> AsyncClient:
         from coordq.client import AsyncClient
@@ -86,11 +86,3 @@ def connect_async(
         return AsyncClient(engine, consensus=consensus, gossip=gossip)
 
     return PendingConnection(open_client)
-
-
-def _consensus_url(url: str | None) -> str | None:
-    """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
-    chosen = settings.get("CONSENSUS") if url is None else url
-    if chosen is not None:
-        features.load_part("parse_store_url")(chosen)
-    return chosen

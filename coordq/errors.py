@@ -489,6 +489,21 @@ def from_code(code: str, message: str, **facts: Any) -> CoordqError:
     return CoordqError(message, code=code, **facts)
 
 
+def invalid_agent(message: str, **facts: Any) -> InvalidInput:
+    """The error for the definition of an agent, or of one of its handlers."""
+    return InvalidInput(message, code="invalid-agent", **facts)
+
+
+def invalid_message(message: str) -> InvalidInput:
+    """The error for the body or the envelope of a message."""
+    return InvalidInput(message, code="invalid-message")
+
+
+def invalid_time(option: str, message: str) -> InvalidOption:
+    """The error for an option that is a moment or a length of time."""
+    return InvalidOption(message, code="invalid-time", option=option)
+
+
 def is_error(error: object, *kinds: str | type[BaseException]) -> bool:
     """Whether an error has one of these codes, or is an instance of one of these classes."""
     code = error.code if isinstance(error, CoordqError) else None

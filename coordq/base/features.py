@@ -163,7 +163,7 @@ RESULT_READERS: Final = {
 PARTS: Final = {name: path for feature in FEATURES.values() for name, path in feature.parts.items()}
 
 
-def is_present(path: str) -> bool:
+def _is_present(path: str) -> bool:
     """Whether the folder of an object exists. Only the optional folders may be missing."""
     folder = ".".join(path.split(".")[:2])
     return folder not in _OPTIONAL_FOLDERS or find_spec(folder) is not None
@@ -172,7 +172,7 @@ def is_present(path: str) -> bool:
 def is_installed(name: str) -> bool:
     """Whether the code of a feature exists."""
     feature = FEATURES[name]
-    return all(map(is_present, (*feature.client.values(), *feature.parts.values())))
+    return all(map(_is_present, (*feature.client.values(), *feature.parts.values())))
 
 
 def load(path: str) -> Any:
@@ -211,10 +211,10 @@ def load_operation(name: str) -> Any:
 def leader_services() -> list[Any]:
     """Imports the classes of the services that features add to the leader."""
     paths = (path for feature in FEATURES.values() for path in feature.leader_services)
-    return [load(path) for path in paths if is_present(path)]
+    return [load(path) for path in paths if _is_present(path)]
 
 
 def builtin_tasks() -> list[Any]:
     """Imports the classes of the tasks that features add to every worker."""
     paths = (path for feature in FEATURES.values() for path in feature.builtin_tasks)
-    return [load(path) for path in paths if is_present(path)]
+    return [load(path) for path in paths if _is_present(path)]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from functools import lru_cache
 from typing import Final
 
-from coordq.errors import InvalidInput
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidInput, InvalidOption
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,99}\Z")
 NAMESPACE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}\Z")
@@ -20,16 +22,18 @@ _RULE: Final = (
 _NAMESPACE_RULE: Final = "use 1 to 32 of a-z, 0-9 and '-', not starting with '-'"
 
 
+def invalid_name(kind: str, name: object, rule: str) -> InvalidInput:
+    """The error for a name that breaks a rule."""
+    shown = repr(name[:60]) if isinstance(name, str) else f"{name!r:.60}"
+    message = f"{kind} name {shown} is not allowed: {rule}."
+    return InvalidInput(message, code="invalid-name", kind=kind, name=name)
+
+
 @lru_cache(maxsize=4096)
 def _checked(kind: str, text: str) -> str:
     pattern, rule = (NAMESPACE, _NAMESPACE_RULE) if kind == "namespace" else (NAME, _RULE)
     if pattern.match(text) is None:
-        raise InvalidInput(
-            f"{kind} name {text[:60]!r} is not allowed: {rule}.",
-            code="invalid-name",
-            kind=kind,
-            name=text,
-        )
+        raise invalid_name(kind, text, rule)
     return text
 
 
@@ -39,12 +43,8 @@ def check_name(kind: str, text: object) -> str:
     Raises InvalidInput (invalid-name) otherwise.
     """
     if not isinstance(text, str):
-        raise InvalidInput(
-            f"{kind} name {text!r} is not text but {type(text).__name__}: {_RULE}.",
-            code="invalid-name",
-            kind=kind,
-            name=text,
-        )
+        message = f"{kind} name {text!r} is not text but {type(text).__name__}: {_RULE}."
+        raise InvalidInput(message, code="invalid-name", kind=kind, name=text)
     return _checked(kind, text)
 
 
@@ -52,3 +52,20 @@ def check_key(key: object) -> None:
     """Raise InvalidInput unless `key` can identify a step within a handler: text, not too long."""
     if not isinstance(key, str) or len(key) > KEY_MAX:
         raise InvalidInput(f"key={key!r:.80}: use text of at most {KEY_MAX} characters.")
+
+
+def check_choice(option: str, value: object, choices: Collection[str]) -> str:
+    """Returns one of the choices. Raises InvalidOption."""
+    if not isinstance(value, str) or value not in choices:
+        hint = did_you_mean(value, choices) or "."
+        raise InvalidOption(
+            f"{option}={value!r:.60}: use one of {', '.join(choices)}{hint}", option=option
+        )
+    return value
+
+
+def check_is_text(option: str, value: object) -> str:
+    """Returns `value` if it is text. Raises InvalidOption."""
+    if not isinstance(value, str):
+        raise InvalidOption(f"{option}={value!r:.60} is not text.", option=option)
+    return value

@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from coordq._sync.client import Client
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.client import AsyncClient
-from coordq.errors import InvalidInput, InvalidOption, WaitTimeout
+from coordq.errors import InvalidOption, WaitTimeout, invalid_agent
 from coordq.testing.child_thread import ChildThread
 from coordq.work.handlers.agent import Agent
 from coordq.work.process.shutdown import ShutdownStage
@@ -139,9 +139,7 @@ class _WorkerThread(Worker):
         wait(either, return_when=FIRST_COMPLETED)
         if not self._serving.done():
             self.ended.result()
-            raise InvalidInput(
-                f"The worker did not start: {self._child_pool.failure}", code="invalid-agent"
-            )
+            raise invalid_agent(f"The worker did not start: {self._child_pool.failure}")
 
     def stop(self, stage: ShutdownStage) -> None:
         """Shut down from this stage on, and wait until the thread has ended."""

@@ -15,8 +15,8 @@ import pytest
 
 from coordq.engine.embedded import redis_binary, watchdog
 from coordq.engine.embedded.data_dir import default_path, prepare
-from coordq.engine.embedded.redis_binary import bundled_binary
-from coordq.engine.embedded.server import attach, ensure, find_binary
+from coordq.engine.embedded.redis_binary import bundled_binary, find_binary
+from coordq.engine.embedded.server import attach, ensure
 from coordq.errors import RedisUnreachable
 from tests.engine.embedded_helpers import (
     ATTACH,

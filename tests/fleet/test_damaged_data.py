@@ -32,7 +32,6 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.spawner_registry import register_spawner
 from coordq.fleet.supervisor.stored_settings import StoredSettings, copy_overrides, copy_settings
 from coordq.fleet.supervisor.supervisor import services
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.root import cli
 from coordq.work.tasks.calls.claim import ClaimRequest, claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
@@ -128,7 +127,7 @@ def run_command(url: str, namespace: str, command: str, *, may_refuse: bool) -> 
     try:
         with CliRunner().isolation():
             click.Group.main(cli, words, standalone_mode=False)  # which lets errors through
-    except (SystemExit, PartialFailure):
+    except SystemExit:
         return  # doctor or audit has found the damage
     except CoordqError as error:
         if not may_refuse or is_error(error, "script-error"):

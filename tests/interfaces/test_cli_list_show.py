@@ -14,12 +14,11 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine import keys
 from coordq.interfaces.cli.views.live import sparkline
-from coordq.interfaces.cli.views.table import fitting_columns
+from coordq.interfaces.cli.views.table import fitting_columns, table
 from coordq.interfaces.cli.views.tasks import (
     QUEUE_COLUMNS,
     TASK_COLUMNS,
-    WORKER_COLUMNS,
-    worker_rows,
+    worker_columns,
 )
 from coordq.interfaces.cli.views.text_format import format_size, json_text
 from coordq.interfaces.cli.work.tasks.list_show import new_lines
@@ -238,7 +237,7 @@ def test_workers_are_listed_and_controlled(shell: Shell, client: Client) -> None
 def test_worker_info_of_other_versions() -> None:
     """The table works without any known field."""
     for info in ({}, {"queues": "x", "agents": 3, "running": None}, {"agents": ["a", {"x": 1}]}):
-        assert len(worker_rows([WorkerView("w", 1, info)])[0]) == len(WORKER_COLUMNS)
+        assert table(worker_columns({}), [WorkerView("w", 1, info)]).row_count == 1
 
 
 @pytest.mark.integration
@@ -274,7 +273,7 @@ def test_namespace_in_the_url_overrides_the_variable(redis_url: str, namespace: 
     assert shell.json("stats")["namespace"] == namespace
 
 
-@pytest.mark.parametrize("columns", [TASK_COLUMNS, QUEUE_COLUMNS, WORKER_COLUMNS])
+@pytest.mark.parametrize("columns", [TASK_COLUMNS, QUEUE_COLUMNS, worker_columns({})])
 def test_narrow_terminals_drop_columns(columns: object) -> None:
     """Ids and states are always shown."""
     kept = fitting_columns(columns, [10] * len(columns), 40)  # type: ignore[arg-type]

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import io
 import json
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -12,7 +15,7 @@ from rich.cells import cell_len
 
 from coordq import Client
 from coordq.base.terminal import write_lines
-from coordq.interfaces.cli.views.table import print_rich, table
+from coordq.interfaces.cli.views.table import Columns, print_rich, table
 from coordq.interfaces.cli.views.tasks import TASK_COLUMNS
 from coordq.interfaces.cli.views.text_format import json_text
 from tests.fixtures.commands import Shell, end
@@ -20,6 +23,8 @@ from tests.fixtures.commands import Shell, end
 Capture = pytest.CaptureFixture[str]
 HOSTILE = "x\x1b]0;title\x07\x9b2J\u202e\r\nFORGED\t[/bold]"
 ROW = ("0" * 22, "failed", "charge_cards", "default", "normal", "1/1", "2s", "no")
+_COLUMNS: Columns[Any] = TASK_COLUMNS
+ROW_COLUMNS = [replace(one, value=itemgetter(at)) for at, one in enumerate(_COLUMNS)]
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -73,9 +78,9 @@ def test_a_long_text_costs_no_column(
 ) -> None:
     """The header and the other rows say what they say without it."""
     monkeypatch.setenv("COLUMNS", str(width))
-    print_rich(table(TASK_COLUMNS, [ROW]))
+    print_rich(table(ROW_COLUMNS, [ROW]))
     before = capsys.readouterr().out
-    print_rich(table(TASK_COLUMNS, [ROW, (*ROW[:at], text, *ROW[at + 1 :])]))
+    print_rich(table(ROW_COLUMNS, [ROW, (*ROW[:at], text, *ROW[at + 1 :])]))
     lines = capsys.readouterr().out.splitlines()
 
     assert " ".join(lines[:2]).split() == before.split()
@@ -86,6 +91,6 @@ def test_a_long_text_costs_no_column(
 def test_a_long_name_is_shown_in_full(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     """Names often differ only at their end."""
     monkeypatch.setenv("COLUMNS", "80")
-    print_rich(table(TASK_COLUMNS, [(*ROW[:2], "z" * 100, *ROW[3:])]))
+    print_rich(table(ROW_COLUMNS, [(*ROW[:2], "z" * 100, *ROW[3:])]))
 
     assert capsys.readouterr().out.count("z") == 100

@@ -37,11 +37,6 @@ class ConsensusRequirements:
 
 def check_requirements(needs: ConsensusRequirements) -> None:
     """Raise InvalidOption for a bad value, InvalidInput where no strategy fits."""
-    _check_values(needs)
-    _check_feasible(needs)
-
-
-def _check_values(needs: ConsensusRequirements) -> None:
     whole("agents", needs.agents, 1, AGENTS_MAX)
     if needs.tolerate is not None:
         whole("tolerate", needs.tolerate, 0, AGENTS_MAX)
@@ -54,6 +49,7 @@ def _check_values(needs: ConsensusRequirements) -> None:
         if value not in known or (option in _FLAGS and not isinstance(value, bool)):
             text = ", ".join(str(one) for one in known if one is not None)
             raise InvalidOption(f"{option}={value!r}: use one of {text}.", option=option)
+    _check_feasible(needs)
 
 
 def _check_feasible(needs: ConsensusRequirements) -> None:

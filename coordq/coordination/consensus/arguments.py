@@ -9,9 +9,9 @@ from math import inf
 from typing import Final
 
 from coordq.base import clock
-from coordq.base.names import KEY_MAX
+from coordq.base.names import KEY_MAX, invalid_name
 from coordq.base.number_validation import whole
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import invalid_time
 from coordq.work.tasks.options import to_seconds
 
 LEASE_MIN_S: Final = 0.1
@@ -24,12 +24,7 @@ _KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
 def check_key(key: object) -> None:
     """Raises InvalidInput (invalid-name) unless `key` can be a key of the registry."""
     if not isinstance(key, str) or _KEY.match(key) is None:
-        raise InvalidInput(
-            f"key {key!r:.60} is not allowed: use 1 to 200 of letters, digits and '_./:@=-'.",
-            code="invalid-name",
-            kind="key",
-            name=key,
-        )
+        raise invalid_name("key", key, "use 1 to 200 of letters, digits and '_./:@=-'")
 
 
 def check_number(option: str, value: object) -> None:
@@ -43,12 +38,7 @@ def holder_name(holder: object) -> str:
     if holder is None:
         return f"{socket.gethostname()}:{os.getpid()}"
     if not isinstance(holder, str) or not holder.isprintable() or not 0 < len(holder) <= KEY_MAX:
-        raise InvalidInput(
-            f"holder {holder!r:.60} is not allowed: use 1 to {KEY_MAX} printable characters.",
-            code="invalid-name",
-            kind="holder",
-            name=holder,
-        )
+        raise invalid_name("holder", holder, f"use 1 to {KEY_MAX} printable characters")
     return holder
 
 
@@ -56,10 +46,8 @@ def lease_seconds(lease: object) -> float:
     """Returns the length of a lease. Raises InvalidOption (invalid-time)."""
     seconds = to_seconds("lease", lease)
     if not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
-        raise InvalidOption(
-            f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds.",
-            code="invalid-time",
-            option="lease",
+        raise invalid_time(
+            "lease", f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds."
         )
     return seconds
 
@@ -68,9 +56,7 @@ def request_seconds(timeout: object) -> float:
     """Returns how long a request may take. Raises InvalidOption (invalid-time)."""
     if seconds := to_seconds("timeout", timeout):
         return seconds
-    raise InvalidOption(
-        f"timeout={timeout!r}: give more than 0 seconds.", code="invalid-time", option="timeout"
-    )
+    raise invalid_time("timeout", f"timeout={timeout!r}: give more than 0 seconds.")
 
 
 def wait_seconds(timeout: object) -> float:

@@ -281,16 +281,11 @@ class Election:
             lease.set_end(valid_until(sent_at, self._lease_s))
         return register.version
 
-    async def wait_until_lost(self, timeout_s: float | None = None) -> bool:
-        """Waits until this candidate does not lead; returns False if it still does at the end."""
-        deadline = clock.lease_time() + (inf if timeout_s is None else timeout_s)
+    async def wait_until_lost(self) -> None:
+        """Waits until this candidate does not lead."""
         lease = self._lease
-        while lease is not None and lease.is_valid:
-            if (left_s := deadline - clock.lease_time()) <= 0:
-                return False
-            wait_s = min(left_s, lease.remaining_s)
+        while lease is not None and (wait_s := lease.remaining_s) > 0:
             await (self._renewal.wait(wait_s) if self._renewal else asyncio.sleep(wait_s))
-        return True
 
     async def resign(self) -> None:
         """Ends the term, and lets the next candidate in. Without a store that one waits a lease."""

@@ -39,9 +39,9 @@ from coordq.errors import (
     ClientClosed,
     CoordqError,
     GossipUnreachable,
-    InvalidInput,
     InvalidOption,
     PayloadTooLarge,
+    invalid_message,
 )
 
 KEY_FILE_S: Final = 0.5
@@ -305,9 +305,8 @@ def encode_broadcast(data: object) -> bytes:
     with suppress(UnicodeError):
         data = data.encode() if isinstance(data, str) else data
     if not isinstance(data, bytes):
-        raise InvalidInput(
-            f"A broadcast is bytes or valid Unicode text: encode this {type(data).__name__}.",
-            code="invalid-message",
+        raise invalid_message(
+            f"A broadcast is bytes or valid Unicode text: encode this {type(data).__name__}."
         )
     if len(data) > BROADCAST_BYTES_MAX:
         raise PayloadTooLarge(

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from coordq.base.ids import is_id
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import read_each, read_int
 from coordq.coordination.memory import calls, records, validation
@@ -30,7 +30,7 @@ from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
 from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
-from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
+from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
 from coordq.coordination.memory.work_history import task_summaries
 from coordq.coordination.memory.work_history.api import AsyncWorkHistoryAPI
 from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
+from coordq.base.names import check_choice
 from coordq.base.untrusted_data import check_shape, read_each, read_int, read_ms
 from coordq.coordination.memory import validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
@@ -53,7 +54,7 @@ def read_state(state: bytes) -> dict[str, Any]:
         "used_ms": read_ms(used_ms),
         "expires_ms": read_ms(expires_ms) or None,
         "importance": validation.check_fraction("importance", float(importance)),
-        "tier": validation.check_choice("tier", tier, validation.TIERS),
+        "tier": check_choice("tier", tier, validation.TIERS),
         "namespace": namespace,
         "scope": scope,
         "type": entry_type,

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from typing import Any, ClassVar, Final
 
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_name
 from coordq.coordination.memory import validation
 from coordq.errors import PayloadTooLarge
 
@@ -124,7 +124,7 @@ def new_entry(
     identity = (
         check_name("memory namespace", namespace),
         validation.check_scope(scope),
-        validation.check_choice("type", type, validation.TYPES),
+        check_choice("type", type, validation.TYPES),
         data_json,
         " ".join(unicodedata.normalize("NFD", content).lower().split()),
     )

@@ -13,7 +13,12 @@ from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.untrusted_data import TIME_MAX_MS, has_shape
 from coordq.coordination.memory.model import MemoryEntry
-from coordq.coordination.memory.validation import check_text, encode_data, one_or_many
+from coordq.coordination.memory.validation import (
+    check_text,
+    encode_data,
+    invalid_entry,
+    one_or_many,
+)
 from coordq.errors import InvalidInput
 
 SUMMARY_MAX: Final = 500
@@ -61,7 +66,8 @@ def read_consensus(entry: MemoryEntry) -> ConsensusRecord:
 
     So it also reads what a plain `add` has stored. What is missing counts as empty.
     """
-    data = entry.data or _json_object(entry.content)
+    is_object = entry.content.lstrip().startswith("{")
+    data = entry.data or (parse_object(entry.content) if is_object else {})
     listed = data["votes"] if has_shape(data.get("votes"), [_VOTE]) else []
     votes = tuple(ExpertVote(one["agent"], one["agrees"], one["reason"]) for one in listed)
     counts = data["votes"] if isinstance(data.get("votes"), dict) else {}
@@ -74,10 +80,6 @@ def read_consensus(entry: MemoryEntry) -> ConsensusRecord:
 
     decision, rationale = str(data.get("decision", entry.content)), str(data.get("rationale", ""))
     return ConsensusRecord(entry, decision, rationale, votes, count("for"), count("against"))
-
-
-def _json_object(text: str) -> dict[str, Any]:
-    return parse_object(text) if text.lstrip().startswith("{") else {}
 
 
 def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
@@ -93,10 +95,8 @@ def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
         listed = sorted(map(_check_vote, one_or_many(votes)), key=lambda vote: vote.agent)
         for vote, following in pairwise(listed):
             if vote.agent == following.agent:
-                raise InvalidInput(
-                    f"{vote.agent!r} votes more than once: give one vote for each agent.",
-                    code="invalid-memory-entry",
-                    field="votes",
+                raise invalid_entry(
+                    "votes", f"{vote.agent!r} votes more than once: give one vote for each agent."
                 )
         agreeing = sum(vote.agrees for vote in listed)
         against = len(listed) - agreeing
@@ -155,6 +155,4 @@ def trace_fields(
 
 
 def _invalid(field: str, value: object, advice: str) -> InvalidInput:
-    return InvalidInput(
-        f"{field}={value!r:.80}: {advice}.", code="invalid-memory-entry", field=field
-    )
+    return invalid_entry(field, f"{field}={value!r:.80}: {advice}.")

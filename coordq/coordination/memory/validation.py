@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import re
 import unicodedata
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
 from coordq.base.ids import is_id
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
-from coordq.base.wording import did_you_mean
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption, invalid_time
 
 TYPES: Final = (
     "working",
@@ -37,19 +36,11 @@ _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 def check_text(what: str, text: object, *, may_be_empty: bool = False) -> str:
     """Returns valid Unicode text. Raises InvalidInput (invalid-memory-entry)."""
     if not isinstance(text, str):
-        raise InvalidInput(
-            f"{what} is {type(text).__name__}: give text.", code="invalid-memory-entry", field=what
-        )
+        raise invalid_entry(what, f"{what} is {type(text).__name__}: give text.")
     if not may_be_empty and not text.strip():
-        raise InvalidInput(
-            f"{what} is empty: give some text.", code="invalid-memory-entry", field=what
-        )
+        raise invalid_entry(what, f"{what} is empty: give some text.")
     if _SURROGATE.search(text):
-        raise InvalidInput(
-            f"{what} holds half a surrogate pair: give valid Unicode.",
-            code="invalid-memory-entry",
-            field=what,
-        )
+        raise invalid_entry(what, f"{what} holds half a surrogate pair: give valid Unicode.")
     return text
 
 
@@ -69,16 +60,6 @@ def check_forgettable_id(entry_id: object) -> str:
     Raises InvalidInput (invalid-name).
     """
     return entry_id if isinstance(entry_id, str) and is_id(entry_id) else check_id(entry_id)
-
-
-def check_choice(option: str, value: object, choices: Sequence[str]) -> str:
-    """Returns one of the choices. Raises InvalidOption."""
-    if not isinstance(value, str) or value not in choices:
-        hint = did_you_mean(value, choices) or "."
-        raise InvalidOption(
-            f"{option}={value!r:.60}: use one of {', '.join(choices)}{hint}", option=option
-        )
-    return value
 
 
 def check_fraction(option: str, value: object) -> float:
@@ -136,11 +117,7 @@ def ttl_ms(ttl: object, entry_type: str) -> int:
         return WORKING_TTL_S * 1000 if entry_type == "working" else 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds, 0.001, TTL_MAX_S):
-        raise InvalidOption(
-            f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.",
-            code="invalid-time",
-            option="ttl",
-        )
+        raise invalid_time("ttl", f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.")
     return round(seconds * 1000)
 
 
@@ -152,21 +129,15 @@ def encode_data(data: object) -> str:
     if data is None:
         return "{}"
     if not isinstance(data, Mapping):
-        raise InvalidInput(
-            f"data is {type(data).__name__}: give a dict.",
-            code="invalid-memory-entry",
-            field="data",
-        )
+        raise invalid_entry("data", f"data is {type(data).__name__}: give a dict.")
     try:
         _check_nested(dict(data), DEPTH_MAX)
         text = json.dumps(
             dict(data), ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
         )
     except (TypeError, ValueError) as error:
-        raise InvalidInput(
-            f"The data of the entry is not JSON ({error}). Convert it first.",
-            code="invalid-memory-entry",
-            field="data",
+        raise invalid_entry(
+            "data", f"The data of the entry is not JSON ({error}). Convert it first."
         ) from None
     return check_text("data", text)
 
@@ -181,3 +152,8 @@ def _check_nested(value: object, depth: int) -> None:
     if isinstance(value, list | tuple):
         for inner in value:
             _check_nested(inner, depth - 1)
+
+
+def invalid_entry(field: str, message: str) -> InvalidInput:
+    """Returns the error for a field of an entry."""
+    return InvalidInput(message, code="invalid-memory-entry", field=field)

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from coordq.base.durations import parse_duration
 from coordq.base.json_fields import JSONFields, parse_object, read_json
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.coordination.verdicts.protocol.certificate import Certificate
 from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge
+from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge, invalid_time
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
@@ -62,17 +62,14 @@ class Quorum:
     def __post_init__(self) -> None:
         if self.faults is not None:
             whole("faults", self.faults, 1)
-        if self.agree not in ("equal", "judge"):
-            raise InvalidOption(f"agree={self.agree!r}: use 'equal' or 'judge'.", option="agree")
+        check_choice("agree", self.agree, ("equal", "judge"))
         check_name("group", self.group)
         for name, shortest in _SHORTEST_S.items():
             given = getattr(self, name)
             seconds = given.total_seconds() if isinstance(given, timedelta) else given
             if not is_number(seconds, shortest, TIMEOUT_MAX_S):
-                raise InvalidOption(
-                    f"{name}={given!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}.",
-                    code="invalid-time",
-                    option=name,
+                raise invalid_time(
+                    name, f"{name}={given!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}."
                 )
             object.__setattr__(self, name, seconds)
 

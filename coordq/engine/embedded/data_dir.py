@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq.base import settings
-from coordq.engine.embedded.redis_binary import OLDEST, Version
+from coordq.engine.embedded.redis_binary import OLDEST, Version, server_failed
 from coordq.engine.embedded.watchdog import SERVER, SOCKET
 from coordq.errors import RedisUnreachable, is_error
 
@@ -54,10 +54,9 @@ def default_path() -> Path:
         else:
             parent = chosen if chosen.is_absolute() else Path.home() / ".local" / "share"
     except (OSError, RuntimeError) as error:
-        raise RedisUnreachable(
+        raise server_failed(
             f"there is no home or working directory ({error}). Say where the embedded server may "
-            "keep its data: embedded:///a/directory",
-            code="embedded-server-failed",
+            "keep its data: embedded:///a/directory"
         ) from error
     name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")[:20] or "project"
     return parent / "coordq" / f"{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:10]}"
@@ -80,11 +79,10 @@ def prepare(path: Path) -> Path:
             raise
         raise unusable(path, error) from error
     if status.st_uid != os.geteuid():
-        raise RedisUnreachable(
+        raise server_failed(
             f"{directory} belongs to user {status.st_uid}, not to you ({os.geteuid()}): an "
             "embedded server is for one user. Give a directory of your own, or "
             "the URL of a Redis server.",
-            code="embedded-server-failed",
             path=directory,
         )
     return directory
@@ -93,10 +91,9 @@ def prepare(path: Path) -> Path:
 def unusable(path: Path, error: Exception) -> RedisUnreachable:
     """The error for a directory that the operating system does not let us use."""
     reason = (error.strerror if isinstance(error, OSError) else None) or error
-    return RedisUnreachable(
+    return server_failed(
         f"the embedded server cannot use {path}: {reason}. It needs a directory that you own and "
         "may write to: embedded:///another/directory",
-        code="embedded-server-failed",
         path=path,
     )
 
@@ -105,10 +102,9 @@ def _tighten(directory: Path) -> None:
     """Close a directory to other users if it is coordq's, never somebody's home, or /tmp."""
     names = {entry.name for entry in directory.iterdir()}
     if names and VERSION not in names:
-        raise RedisUnreachable(
+        raise server_failed(
             f"{directory} is open to other users and holds files that are not coordq's. Give a "
             f"new or empty directory, or `chmod 700 {directory}` if nobody else needs it.",
-            code="embedded-server-failed",
             path=directory,
         )
     directory.chmod(0o700)
@@ -144,10 +140,9 @@ def _short_folder(directory: Path) -> Path:
         folder = Path("/tmp") / name  # noqa: S108 - checked below to be ours and private
     folder.mkdir(0o700, exist_ok=True)
     if not _is_private(folder):
-        raise RedisUnreachable(
+        raise server_failed(
             f"the socket would be in {folder}, but that is not a private folder of yours. Remove "
             "it, or give the embedded server a path shorter than 90 characters.",
-            code="embedded-server-failed",
             path=directory,
         )
     return folder

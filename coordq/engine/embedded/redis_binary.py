@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from coordq.base import settings
 from coordq.errors import RedisUnreachable
@@ -56,9 +56,7 @@ def find_binary(*, at_least: Version = OLDEST) -> RedisBinary:
         if version >= at_least and (source != "path" or version >= OLDEST_ON_PATH):
             return RedisBinary(path, version, source)
         rejected.append(f"{path} is {format_version(version)}")
-    raise RedisUnreachable(
-        _nothing_found(at_least, rejected), code="embedded-server-failed", rejected=tuple(rejected)
-    )
+    raise server_failed(_nothing_found(at_least, rejected), rejected=tuple(rejected))
 
 
 def format_version(version: Version) -> str:
@@ -149,3 +147,8 @@ def _nothing_found(at_least: Version, rejected: list[str]) -> str:
         )
     needed = f"no redis-server {format_version(at_least)} or newer for the embedded server."
     return f"{needed}{seen} {advice}"
+
+
+def server_failed(message: str, **facts: Any) -> RedisUnreachable:
+    """The error for an embedded server that cannot be started or used."""
+    return RedisUnreachable(message, code="embedded-server-failed", **facts)

@@ -23,16 +23,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
-from types import TracebackType
 from typing import Final, Self
 
 from coordq.base.clock import monotonic
 from coordq.engine.embedded import data_dir, watchdog
-from coordq.engine.embedded.redis_binary import RedisBinary, find_binary
+from coordq.engine.embedded.redis_binary import server_failed
 from coordq.engine.embedded.start import start
 from coordq.errors import RedisUnreachable, is_error
-
-__all__ = ["RedisBinary", "ServerHandle", "attach", "ensure", "find_binary"]
 
 TIMEOUT_S: Final = 15.0
 
@@ -73,12 +70,7 @@ class ServerHandle:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
@@ -115,11 +107,7 @@ def ensure(handle: ServerHandle, *, timeout: float = TIMEOUT_S) -> None:
     Any number of processes may do so at once; one of them starts it, at the same socket.
     """
     if handle.closed:
-        raise RedisUnreachable(
-            f"the connection to {handle.path} was closed",
-            code="embedded-server-failed",
-            path=handle.path,
-        )
+        raise server_failed(f"the connection to {handle.path} was closed", path=handle.path)
     handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout))  # noqa: SLF001 - same file
 
 
@@ -223,22 +211,20 @@ def _ping(socket_path: Path) -> bytes:
 
 
 def _lock_error(directory: Path, timeout: float) -> RedisUnreachable:
-    return RedisUnreachable(
+    return server_failed(
         f"another process has been starting or stopping the embedded server in {directory} for "
         f"{timeout:g} s. Try again; if it persists, "
         f"`fuser {directory / watchdog.START}` names it.",
-        code="embedded-server-failed",
         path=directory,
     )
 
 
 def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> RedisUnreachable:
     pid = data_dir.server_pid(directory)
-    return RedisUnreachable(
+    return server_failed(
         f"the embedded server in {directory} runs (pid {pid}) but has not answered at "
         f"{socket_path} for {timeout:g} s. Its log: {directory / data_dir.LOG}. "
         f"If it hangs, `kill {pid}` and try again.",
-        code="embedded-server-failed",
         path=directory,
         log=directory / data_dir.LOG,
         pid=pid,
@@ -246,10 +232,9 @@ def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> Redi
 
 
 def _restart_loop_error(directory: Path, timeout: float) -> RedisUnreachable:
-    return RedisUnreachable(
+    return server_failed(
         f"the embedded server in {directory} has been dying and starting for {timeout:g} s. "
         f"Its log: {directory / data_dir.LOG}.",
-        code="embedded-server-failed",
         path=directory,
         log=directory / data_dir.LOG,
     )

@@ -11,7 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from coordq.engine.embedded import data_dir, watchdog
-from coordq.engine.embedded.redis_binary import RedisBinary, find_binary, format_version
+from coordq.engine.embedded.redis_binary import (
+    RedisBinary,
+    find_binary,
+    format_version,
+    server_failed,
+)
 from coordq.errors import RedisUnreachable
 
 _READY: Final = "eady to accept connections"
@@ -34,13 +39,12 @@ class StartingServer:
         """The error for a server that ended instead of starting."""
         log = self.directory / data_dir.LOG
         output = data_dir.last_words(self.directory, self.log_from) or "nothing"
-        return RedisUnreachable(
+        return server_failed(
             f"the embedded server in {self.directory} ended right after its start "
             f"({self.binary.path}, {format_version(self.binary.version)}). "
             f"Its last output: {output}. Its log: {log}. "
             "Solve the problem that it reports, or move the directory away to begin with an empty "
             "server.",
-            code="embedded-server-failed",
             path=self.directory,
             log=log,
         )
@@ -82,10 +86,7 @@ def _find_python() -> str:
     in_prefix = Path(sys.prefix, "bin", "python3")
     found = str(in_prefix) if in_prefix.exists() else shutil.which("python3")
     if found is None:
-        raise RedisUnreachable(
-            "no Python interpreter found to watch over the embedded server",
-            code="embedded-server-failed",
-        )
+        raise server_failed("no Python interpreter found to watch over the embedded server")
     return found
 
 

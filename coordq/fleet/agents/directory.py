@@ -16,7 +16,7 @@ from threading import Lock
 from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields, parse_object
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_is_text, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import join_names
 from coordq.errors import AgentNotFound, InvalidOption, UnrecognizedData
@@ -452,13 +452,9 @@ def make_query(
         raise InvalidOption(
             f"capabilities={capabilities!r} is not a list of names.", option="capabilities"
         )
-    if not isinstance(text, str):
-        raise InvalidOption(f"text={text!r} is not text.", option="text")
+    check_is_text("text", text)
     check_load("max_load", max_load)
-    if state not in ("online", "all", *STATES):
-        raise InvalidOption(
-            f"state={state!r}: use one of online, all, {', '.join(STATES)}.", option="state"
-        )
+    check_choice("state", state, ("online", "all", *STATES))
     states = {"online": ONLINE, "all": ALL_STATES}.get(state, frozenset((state,)))
     names = frozenset(check_name("capability", one) for one in capabilities)
     return AgentQuery(role, names, task, zone, text, max_load, states)

@@ -15,7 +15,7 @@ from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
-from coordq.errors import CoordqError, InvalidInput, UnrecognizedData
+from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, invalid_agent
 
 Persona = Mapping[str, Any]
 
@@ -137,14 +137,14 @@ def _line(facts: Mapping[str, Any]) -> str:
 
 
 def _invalid(field: str, message: str) -> InvalidInput:
-    return InvalidInput(message, code="invalid-agent", field=field)
+    return invalid_agent(message, field=field)
 
 
 def _checked_name(kind: str, field: str, given: object) -> str:
     try:
         return check_name(kind, given)
     except CoordqError as error:
-        raise InvalidInput(str(error), code="invalid-agent", field=field, name=given) from error
+        raise invalid_agent(str(error), field=field, name=given) from error
 
 
 def _optional_name(_agent: str, field: str, given: object) -> str:

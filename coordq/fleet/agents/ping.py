@@ -9,14 +9,12 @@ No I/O: the caller passes replies in as they arrive.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.fleet.agents.directory import AgentView
-from coordq.work.worker.remote_commands import reply_inbox_name
 
 TIMEOUT_MAX_S: Final = 60.0
 PING_TTL_S: Final = 60
@@ -103,13 +101,3 @@ class PingRound:
             ]
         best, worst = (min(times), max(times)) if times else (None, None)
         return AgentPing(view.name, view.state, len(times), tuple(silent), best, worst)
-
-
-def ping_command(ping_id: str) -> str:
-    """The command for a worker's inbox."""
-    return json.dumps({"do": "ping", "id": ping_id}, separators=(",", ":"))
-
-
-def answers(ping_id: str) -> str:
-    """Name of the inbox in which replies arrive."""
-    return reply_inbox_name(ping_id)

@@ -15,9 +15,10 @@ Agents with an open circuit breaker are left out; the score of a half-open one i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
+from operator import mul
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordq.base.confidence_interval import wilson_interval
@@ -80,25 +81,20 @@ def recommend(
     state, similar = breakers or {}, experience or {}
     available = [view for view in views if state.get(view.name, CLOSED) != OPEN] if state else views
     fastest = min((_mean_ms(view) for view in available if view.worked_ms), default=0.0)
-    ranked = [
-        (
-            -(score * HALF_OPEN_FACTOR if state.get(view.name) == HALF_OPEN else score),
-            view.name,
-            view,
-        )
-        for score, view in zip(
-            _scores(available, preferred, fastest, similar), available, strict=True
-        )
-    ]
+    ranked = []
+    for view in available:
+        parts = _parts(view, preferred, fastest, similar.get(view.name))
+        factor = HALF_OPEN_FACTOR if state.get(view.name) == HALF_OPEN else 1.0
+        ranked.append((-factor * sum(map(mul, WEIGHTS, parts)), view.name, view, parts))
     return [
         Recommendation(
             view,
             -score,
-            _parts(view, preferred, fastest, similar.get(view.name)),
+            parts,
             _reasons(view, preferred, fastest, state.get(view.name, CLOSED))
             + ((similar[view.name].describe(),) if view.name in similar else ()),
         )
-        for score, _, view in nsmallest(limit, ranked)
+        for score, _, view, parts in nsmallest(limit, ranked)
     ]
 
 
@@ -118,27 +114,6 @@ def _parts(
         similar.adjust(least) if similar else least,
         fastest / mean_ms if mean_ms else UNKNOWN_SPEED,
     )
-
-
-def _scores(
-    views: Sequence[AgentView],
-    preferred: frozenset[str],
-    fastest: float,
-    similar: Mapping[str, Experience],
-) -> Iterator[float]:
-    """The weighted sums of `_parts`, without making the tuples: there may be many agents."""
-    match, free, success, speed = WEIGHTS
-    each = match / len(preferred) if preferred else 0.0
-    for view in views:
-        runs = view.succeeded + view.failed
-        fast = fastest * runs / view.worked_ms if view.worked_ms else UNKNOWN_SPEED
-        least = wilson_interval(view.succeeded, runs)[0]
-        yield (
-            (each * len(preferred & view.capabilities) if preferred else match)
-            + free * (1.0 - view.load)
-            + success * (similar[view.name].adjust(least) if view.name in similar else least)
-            + speed * fast
-        )
 
 
 def _reasons(

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidInput, is_error
+from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.agents.calls import clear_hosted_agents, set_hosted_agents
 from coordq.fleet.agents.model import AgentProfile, make_profile
 from coordq.work.process.redis_outages import last_call
@@ -82,8 +82,6 @@ def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str,
         try:
             yield name, make_profile(name, **rest)
         except InvalidInput as error:
-            if not is_error(error, "invalid-agent"):
-                raise
             _log.error("an agent is registered without its invalid metadata: %s", error)
             yield (
                 name,

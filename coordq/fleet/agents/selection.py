@@ -8,6 +8,7 @@ are read, and cached for a second, so that a thousand agents do not cost a thous
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
@@ -26,6 +27,7 @@ from coordq.fleet.agents.ping import AgentPing, PingRound
 from coordq.fleet.agents.recommend import CLOSED, OPEN
 from coordq.fleet.breakers.calls import breaker_subject
 from coordq.fleet.supervisor import cache_invalidation
+from coordq.work.worker.remote_commands import reply_inbox_name
 
 CACHED_S: Final = 1.0
 AGENTS_MAX: Final = 1000
@@ -153,9 +155,9 @@ async def ping_agents(engine: AsyncEngine, timeout: float) -> tuple[AgentPing, .
     for worker in sorted({name for view in views for name in view.workers}):
         pings.add_worker(worker, monotonic())
         inbox = keys.inbox(root, worker)
-        await engine.execute(0, "RPUSH", inbox, ping.ping_command(ping_id))
+        await engine.execute(0, "RPUSH", inbox, json.dumps({"do": "ping", "id": ping_id}))
         await engine.execute(0, "EXPIRE", inbox, ping.PING_TTL_S)
-    deadline, answers = monotonic() + timeout, keys.inbox(root, ping.answers(ping_id))
+    deadline, answers = monotonic() + timeout, keys.inbox(root, reply_inbox_name(ping_id))
     while not pings.complete and (left_s := deadline - monotonic()) > 0:
         block_s = max(0.01, left_s)
         reply: Any = await engine.execute(0, "BLPOP", answers, f"{block_s:.3f}", timeout_s=block_s)

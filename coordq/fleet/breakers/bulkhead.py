@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.number_validation import is_number, is_whole
-from coordq.errors import BulkheadFull, InvalidInput
+from coordq.errors import BulkheadFull
+from coordq.fleet.breakers.model import invalid_breaker
 
 CONCURRENCY_MAX: Final = 100_000
 WAIT_MAX_S: Final = 3600.0
@@ -23,16 +24,13 @@ WAIT_MAX_S: Final = 3600.0
 def check_limit(concurrency: object, wait_timeout: object) -> None:
     """Validate the limit and the waiting time. Raises InvalidInput (invalid-breaker)."""
     if not is_whole(concurrency, 0, CONCURRENCY_MAX):
-        raise InvalidInput(
+        raise invalid_breaker(
+            "concurrency",
             f"concurrency={concurrency!r}: give a whole number up to {CONCURRENCY_MAX:,}, 0: any.",
-            code="invalid-breaker",
-            field="concurrency",
         )
     if not is_number(wait_timeout, 0, WAIT_MAX_S):
-        raise InvalidInput(
-            f"wait_timeout={wait_timeout!r}: give seconds, up to an hour.",
-            code="invalid-breaker",
-            field="wait_timeout",
+        raise invalid_breaker(
+            "wait_timeout", f"wait_timeout={wait_timeout!r}: give seconds, up to an hour."
         )
 
 

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.ids import new_id
+from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
 from coordq.engine.call import Call
-from coordq.errors import InvalidInput, InvalidOption
-from coordq.fleet.breakers.model import Thresholds, check_subject, read_thresholds
+from coordq.fleet.breakers.model import Thresholds, check_subject, invalid_breaker, read_thresholds
 
 OVERRIDES: Final = ("open", "closed", "reset")
 PROBE_TIMEOUT_MS: Final = 60_000
@@ -128,9 +128,7 @@ def record_calls(
     for field in ("calls", "failures", "rejected"):
         amount = getattr(counts, field)
         if not is_whole(amount, 0, AMOUNT_MAX):
-            raise InvalidInput(
-                f"{field}={amount!r}: give a whole number.", code="invalid-breaker", field=field
-            )
+            raise invalid_breaker(field, f"{field}={amount!r}: give a whole number.")
     args = (
         check_subject(subject),
         new_id(),
@@ -162,11 +160,8 @@ def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[boo
 
     Raises InvalidOption, InvalidInput (invalid-name).
     """
-    if state not in OVERRIDES:
-        raise InvalidOption(f"state={state!r}: use one of {', '.join(OVERRIDES)}.", option="state")
-    for option, text in (("by", by), ("reason", reason)):
-        if not isinstance(text, str):
-            raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+    check_choice("state", state, OVERRIDES)
+    by, reason = check_is_text("by", by), check_is_text("reason", reason)
     args = (check_subject(subject), state, one_line(by) or "-", one_line(reason))
     return Call("breakers/override", 0, args, lambda reply: reply == 1)
 

@@ -14,10 +14,10 @@ from threading import Lock
 from typing import Any, Final
 
 from coordq.base.number_validation import is_number, is_whole
-from coordq.errors import BreakerOpen, BulkheadFull, InvalidInput
+from coordq.errors import BreakerOpen, BulkheadFull
 from coordq.fleet.breakers.bulkhead import check_limit
 from coordq.fleet.breakers.local_state import LocalBreakerState
-from coordq.fleet.breakers.model import check_subject
+from coordq.fleet.breakers.model import check_subject, invalid_breaker
 
 RETRIES_MAX: Final = 100
 DELAY_MAX_S: Final = 30.0
@@ -47,11 +47,7 @@ class GuardOptions:
         if not isinstance(self.ignore, tuple) or not all(
             isinstance(kind, type) and issubclass(kind, BaseException) for kind in self.ignore
         ):
-            raise InvalidInput(
-                f"ignore={self.ignore!r}: give a tuple of exceptions.",
-                code="invalid-breaker",
-                field="ignore",
-            )
+            raise invalid_breaker("ignore", f"ignore={self.ignore!r}: give a tuple of exceptions.")
 
     def failed(self, kind: type[BaseException] | None) -> bool | None:
         """Returns whether a call counts as failed, by the exception that ended it.
@@ -92,17 +88,11 @@ class BreakerCache:
 def check_retries(retries: Any, delay: Any) -> None:
     """Raises InvalidInput (invalid-breaker) for retries or a delay outside of their range."""
     if not is_whole(retries, 0, RETRIES_MAX):
-        raise InvalidInput(
-            f"retries={retries!r}: give a whole number up to {RETRIES_MAX}.",
-            code="invalid-breaker",
-            field="retries",
+        raise invalid_breaker(
+            "retries", f"retries={retries!r}: give a whole number up to {RETRIES_MAX}."
         )
     if not is_number(delay, 0, DELAY_MAX_S):
-        raise InvalidInput(
-            f"delay={delay!r}: give seconds up to {DELAY_MAX_S:g}.",
-            code="invalid-breaker",
-            field="delay",
-        )
+        raise invalid_breaker("delay", f"delay={delay!r}: give seconds up to {DELAY_MAX_S:g}.")
 
 
 def pause_s(delay: float, attempt: int) -> float:

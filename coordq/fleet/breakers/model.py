@@ -45,10 +45,8 @@ class Thresholds(JSONFields):
             value: object = getattr(self, name)
             if not (is_whole if name in _WHOLE else is_number)(value, least, most):
                 whole = "a whole number" if name in _WHOLE else "a number"
-                raise InvalidInput(
-                    f"{name}={value!r}: give {whole} from {least:g} to {most:,g}.",
-                    code="invalid-breaker",
-                    field=name,
+                raise invalid_breaker(
+                    name, f"{name}={value!r}: give {whole} from {least:g} to {most:,g}."
                 )
 
     def to_text(self) -> str:
@@ -78,11 +76,10 @@ def make_thresholds(**given: Any) -> Thresholds:
     known = [one.name for one in fields(Thresholds)]
     for field in given:
         if field not in known:
-            raise InvalidInput(
+            raise invalid_breaker(
+                field,
                 f"A breaker has no threshold {field!r}; there are: {', '.join(known)}"
                 f"{did_you_mean(field, known)}",
-                code="invalid-breaker",
-                field=field,
             )
     return Thresholds(**given)
 
@@ -106,3 +103,8 @@ def read_thresholds(text: bytes) -> Thresholds:
 def check_subject(subject: object) -> str:
     """`subject` itself when it is a valid name for what is called, such as `agent:critic`."""
     return check_name("subject", subject)
+
+
+def invalid_breaker(field: str, message: str) -> InvalidInput:
+    """The error for a setting of a breaker, a guard or a bulkhead."""
+    return InvalidInput(message, code="invalid-breaker", field=field)

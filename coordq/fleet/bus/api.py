@@ -20,7 +20,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import ChannelFull, CoordqError, InvalidInput, NotFound
+from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
 from coordq.fleet.bus import operations, publishing, request_reply, topology_check
 from coordq.fleet.bus.async_reply_waiter import AsyncReplyWaiter
 from coordq.fleet.bus.calls import queries
@@ -237,9 +237,7 @@ class AsyncBusAPI(AsyncAPIBase):
         Raises InvalidInput (invalid-message), NotFound (message-not-found).
         """
         if not isinstance(message_id, str) or not is_id(message_id):
-            raise InvalidInput(
-                f"{message_id!r:.60} is not an id: give `publish(...).id`.", code="invalid-message"
-            )
+            raise invalid_message(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
         for offset in range(self._shards):  # an id that the publisher chose may name another shard
             shard = (shard_of(message_id) + offset) % self._shards
             lines = await self._read_delivery_log(shard, message_id)
@@ -321,13 +319,11 @@ class AsyncBusAPI(AsyncAPIBase):
         Raises the errors of `publish` and `client.routing.route`, and when nobody is left and there
         is no fallback: Refused (topology-denied), ChannelFull, or else NoRoute.
         """
-        from coordq.fleet.bus.routed_message import check_request
+        from coordq.fleet.bus.routed_message import RoutedSendRequest
         from coordq.fleet.bus.routed_send import RoutedSend
 
         policy = publishing.overflow_policy(on_full, timeout)
-        request = check_request(
-            text, body, envelope, policy, top=top, threshold=threshold, fallback=fallback
-        )
+        request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = await self._topology() if request.sender else None
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:

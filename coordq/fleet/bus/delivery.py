@@ -4,11 +4,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 from uuid import uuid4
 
 from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.subscriptions.prefetch_buffer import PrefetchBuffer
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
     PrefetchedMessage,
@@ -17,17 +19,19 @@ from coordq.fleet.bus.subscriptions.received_messages import (
 )
 from coordq.work.tasks import arguments
 
-if TYPE_CHECKING:
-    from coordq.fleet.bus.subscriptions.async_subscription import AsyncSubscription
-
 
 class AsyncDelivery:
     """A received message. It is delivered again unless it is acknowledged in time."""
 
-    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
+    __slots__ = ("_ack", "_buffer", "_nonce", "_prefetched", "_replies", "message")
 
-    def __init__(self, subscription: AsyncSubscription, prefetched: PrefetchedMessage) -> None:
-        self._subscription = subscription
+    def __init__(
+        self,
+        buffer: PrefetchBuffer,
+        ack: Callable[[EntryAck], Awaitable[None]],
+        prefetched: PrefetchedMessage,
+    ) -> None:
+        self._buffer, self._ack = buffer, ack
         self._prefetched = prefetched
         self._replies = 0
         self._nonce = ""
@@ -62,7 +66,7 @@ class AsyncDelivery:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
         if self.entry.ack_one():
             try:
-                await self._subscription.ack(self.entry)
+                await self._ack(self.entry)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -74,7 +78,7 @@ class AsyncDelivery:
         reason: stored with the message when this was its last delivery, and it is a dead letter.
         """
         ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
-        self._subscription.returned(self._prefetched)
+        self._buffer.returned(self._prefetched)
         await self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
 
     async def reject(self, reason: str) -> None:
@@ -84,14 +88,14 @@ class AsyncDelivery:
     async def _settle(self, verdict: str, **more: Any) -> None:
         if self.entry.finish():
             try:
-                await self._subscription.settle(settlements(verdict, [self.entry], **more))
+                await self._buffer.settle(settlements(verdict, [self.entry], **more))
             except BaseException:
                 self.entry.undo()
                 raise
 
     async def extend_visibility(self) -> bool:
         """Keeps the message for another visibility timeout. False: another consumer has it."""
-        return await self._subscription.extend_visibility(self._prefetched)
+        return await self._buffer.extend_visibility(self.entry)
 
     async def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
         """Answers a question and acknowledges it. more: this is a part, and others follow.
@@ -110,7 +114,7 @@ class AsyncDelivery:
     async def _reply(self, body: Any, how: str, sender: str) -> None:
         self._replies += 1
         self._nonce = self._nonce or uuid4().hex
-        await self._subscription.reply(
+        await self._buffer.reply(
             self.message, body, self._replies, how, sender=sender, nonce=self._nonce
         )
 

@@ -21,7 +21,12 @@ from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import TRACEPARENT
 from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
-from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge
+from coordq.errors import (
+    InvalidInput,
+    PayloadTooLarge,
+    invalid_message,
+    invalid_time,
+)
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import LANES
 
@@ -105,9 +110,7 @@ class Message(NamedTuple):
         (invalid-message).
         """
         if not isinstance(other, Message):
-            raise InvalidInput(
-                f"{other!r:.60} is not a message: pass `delivery.message`.", code="invalid-message"
-            )
+            raise invalid_message(f"{other!r:.60} is not a message: pass `delivery.message`.")
         if self.clock is not None and other.clock is not None:
             return self.clock.compare(other.clock)
         return CausalRelation.SAME if self.id == other.id else CausalRelation.UNKNOWN
@@ -178,9 +181,7 @@ def new_template(
     """
     lane = LANES.get(priority) if isinstance(priority, str) else None
     if lane is None:
-        raise InvalidInput(
-            f"priority={priority!r}: use one of {', '.join(LANES)}.", code="invalid-message"
-        )
+        raise invalid_message(f"priority={priority!r}: use one of {', '.join(LANES)}.")
     fields: dict[str, object] = {
         "sender": sender,
         "kind": kind if kind != "message" else "",
@@ -211,7 +212,7 @@ def encode_message(
     PayloadTooLarge.
     """
     if id is not None and (not isinstance(id, str) or not is_id(id)):
-        raise InvalidInput(f"id={id!r}: give an id from coordq.new_id().", code="invalid-message")
+        raise invalid_message(f"id={id!r}: give an id from coordq.new_id().")
     return new_template(**envelope).encode_message(channel, body, id or new_id(shard))
 
 
@@ -227,37 +228,30 @@ def _encode_fields(fields: dict[str, object]) -> bytes:
     try:
         text = json.dumps(encoded, separators=(",", ":"), ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
-        raise InvalidInput(
-            "The envelope holds half a surrogate pair: use Unicode.", code="invalid-message"
-        ) from error
+        raise invalid_message("The envelope holds half a surrogate pair: use Unicode.") from error
     return b"," + text[1:-1]
 
 
 def _check_text(field: str, value: object, longest: int = TEXT_MAX) -> str:
     if not isinstance(value, str) or not 1 <= len(value) <= longest:
-        raise InvalidInput(
-            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters.",
-            code="invalid-message",
+        raise invalid_message(
+            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters."
         )
     return value
 
 
 def _check_trace(field: str, value: object) -> str:
     if not isinstance(value, str) or TRACEPARENT.match(value) is None:
-        raise InvalidInput(
+        raise invalid_message(
             f"{field}={str(value)[:60]!r} is not a W3C traceparent, such as "
-            "'00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01'.",
-            code="invalid-message",
+            "'00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01'."
         )
     return value
 
 
 def _check_version(field: str, value: object) -> int:
     if not is_whole(value, 1, SCHEMA_MAX):
-        raise InvalidInput(
-            f"{field}={value!r}: give a whole number from 1 to {SCHEMA_MAX:,}.",
-            code="invalid-message",
-        )
+        raise invalid_message(f"{field}={value!r}: give a whole number from 1 to {SCHEMA_MAX:,}.")
     return value
 
 
@@ -266,10 +260,9 @@ def _expires_ms(expires: object) -> int:
         return 0
     seconds = expires.total_seconds() if isinstance(expires, timedelta) else expires
     if not is_number(seconds, 0, EXPIRES_MAX_S) or seconds == 0:
-        raise InvalidOption(
+        raise invalid_time(
+            "expires",
             f"expires={expires!r}: give seconds or a timedelta, above 0 and up to a year.",
-            code="invalid-time",
-            option="expires",
         )
     return max(1, round(seconds * 1000))
 
@@ -287,19 +280,9 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "via": ("w", _check_text),
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
 }
-_FIELDS: Final = {
-    "i": ("id", str),
-    "f": ("sender", str),
-    "k": ("kind", str),
-    "c": ("correlation_id", str),
-    "a": ("causation_id", str),
-    "t": ("trace", str),
-    "s": ("schema", int),
-    "r": ("reply_to", str),
-    "v": ("topology_version", int),
-    "h": ("hops", int),
-    "w": ("via", str),
-    "u": ("other_readings", str),
+_FIELDS: Final = {"i": ("id", str)} | {
+    key: (field, int if check is _check_version else str)
+    for field, (key, check) in _ENCODED.items()
 }
 
 
@@ -390,7 +373,7 @@ def _is_simple(body: Any) -> bool:
 
 
 def _invalid(why: str) -> InvalidInput:
-    return InvalidInput(f"The body cannot be sent: {why}.", code="invalid-message")
+    return invalid_message(f"The body cannot be sent: {why}.")
 
 
 def _check(body: Any) -> None:

@@ -10,10 +10,11 @@ from uuid import uuid4
 from coordq.base.blocking_waits import current_claims, current_message_claim
 from coordq.base.content_hash import NonceOwner
 from coordq.base.ids import child_id, is_id, new_id
+from coordq.base.names import check_choice
 from coordq.base.number_validation import whole
 from coordq.engine.batch_calls import BatchCalls
 from coordq.engine.call import Call
-from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption
+from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption, invalid_message
 from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
 from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
@@ -49,11 +50,8 @@ class OverflowPolicy:
 
 def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
     """Checks `on_full` and `timeout`. Raises InvalidOption."""
-    if on_full not in MODES:
-        raise InvalidOption(
-            f"on_full={on_full!r}: use one of {', '.join(MODES)}.", option="on_full"
-        )
-    return OverflowPolicy(str(on_full), arguments.timeout("timeout", timeout))
+    mode = check_choice("on_full", on_full, MODES)
+    return OverflowPolicy(mode, arguments.timeout("timeout", timeout))
 
 
 def publish_once(policy: OverflowPolicy, once: object, message_id: object) -> OverflowPolicy:
@@ -82,9 +80,7 @@ def new_message(
     fields = dict(envelope)
     message_id = fields.pop("id", None)
     if message_id is not None and (not isinstance(message_id, str) or not is_id(message_id)):
-        raise InvalidInput(
-            f"id={message_id!r}: make ids with coordq.new_id().", code="invalid-message"
-        )
+        raise invalid_message(f"id={message_id!r}: make ids with coordq.new_id().")
     return _template(fields, name).encode_message(
         name, body, message_id or new_message_id(name, shards)
     )
@@ -99,9 +95,8 @@ def new_messages(
     messages = []
     for item in items:
         if not isinstance(item, tuple | list) or len(item) not in {2, 3}:
-            raise InvalidInput(
-                f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each.",
-                code="invalid-message",
+            raise invalid_message(
+                f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each."
             )
         if len(item) > 2 or shared is None:  # noqa: PLR2004 - it has an envelope of its own
             channel, body, *own = item
@@ -141,10 +136,9 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
         if "unexpected keyword" not in str(error):
             raise
         option = str(error).rpartition("'")[0].rpartition("'")[2]
-        raise InvalidInput(
+        raise invalid_message(
             f"A message has no {option!r}; it has: priority, sender, kind, correlation_id, "
-            "causation_id, trace, schema, expires, compress.",
-            code="invalid-message",
+            "causation_id, trace, schema, expires, compress."
         ) from error
 
 

@@ -10,10 +10,10 @@ from coordq.errors import (
     AnswerRestarted,
     AskFailed,
     CoordqError,
-    InvalidOption,
     NotFound,
     WaitTimeout,
     from_code,
+    invalid_time,
 )
 from coordq.fleet.bus.calls.publish import Reply
 from coordq.fleet.bus.channel import check_channel, mailbox
@@ -36,9 +36,7 @@ def channel_of(to: str) -> str:
 def limit(timeout: object) -> float:
     """Returns the timeout of a question in seconds. Raises InvalidOption (invalid-time)."""
     if timeout is None:
-        raise InvalidOption(
-            "A question needs a timeout, in seconds.", code="invalid-time", option="timeout"
-        )
+        raise invalid_time("timeout", "A question needs a timeout, in seconds.")
     return to_seconds("timeout", timeout)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from coordq.base.json_fields import JSONFields
-from coordq.errors import InvalidInput
+from coordq.errors import invalid_message
 from coordq.fleet.bus import publishing, request_reply
 
 if TYPE_CHECKING:
@@ -59,40 +59,27 @@ class RoutedSendRequest:
     body: Any
     top: int
     threshold: float | None
-    fallback: str
-    """A topic or an agent; "": that of the router."""
+    fallback: str | None
+    """A topic or an agent; None: that of the router."""
     policy: OverflowPolicy
     envelope: dict[str, Any]
+
+    def __post_init__(self) -> None:
+        """Checks all arguments before anything is sent. Raises InvalidInput and its subclasses."""
+        from coordq.fleet.routing.model import check_text, check_threshold
+        from coordq.fleet.routing.router import check_top
+
+        check_text(self.text)
+        check_top(self.top)
+        if self.threshold is not None:
+            check_threshold(self.threshold)
+        if self.fallback is not None:
+            request_reply.channel_of(self.fallback)
+        if self.envelope.get("id") is not None:
+            raise invalid_message("Each receiver gets a message with its own id: leave out id=.")
+        publishing.new_message(1, "*", self.body, self.envelope)
 
     @property
     def sender(self) -> str:
         """The agent that sends; "" for somebody who is no agent."""
         return str(self.envelope.get("sender") or "")
-
-
-def check_request(
-    text: str,
-    body: Any,
-    envelope: dict[str, Any],
-    policy: OverflowPolicy,
-    *,
-    top: int,
-    threshold: float | None,
-    fallback: str | None,
-) -> RoutedSendRequest:
-    """Checks all arguments before anything is sent. Raises InvalidInput and its subclasses."""
-    from coordq.fleet.routing.model import check_text, check_threshold
-    from coordq.fleet.routing.router import check_top
-
-    check_text(text)
-    check_top(top)
-    if threshold is not None:
-        check_threshold(threshold)
-    if fallback is not None:
-        request_reply.channel_of(fallback)
-    if envelope.get("id") is not None:
-        raise InvalidInput(
-            "Each receiver gets a message with its own id: leave out id=.", code="invalid-message"
-        )
-    publishing.new_message(1, "*", body, envelope)
-    return RoutedSendRequest(text, body, top, threshold, fallback or "", policy, envelope)

@@ -145,17 +145,13 @@ class RoutedSend:
             return "it is offline and has no stand-in"
         if self._state(route) == OPEN:
             return f"its breaker, agent:{route}, is open"
-        allowed = self._topology.can_send(self.request.sender, route) if self._topology else None
-        if allowed is None or allowed:
-            return ""
-        self._denied[route] = Refused(
-            allowed.reason,
-            code="topology-denied",
-            sender=self.request.sender,
-            receiver=route,
-            version=allowed.version,
-        )
-        return allowed.reason
+        if self._topology is not None:
+            try:
+                topology_check.allowed(self._topology, mailbox(route), self.request.envelope)
+            except Refused as error:
+                self._denied[route] = error
+                return error.message
+        return ""
 
     async def _send(self, one: RouteCandidate, decision: RouteDecision) -> None:
         try:

@@ -4,9 +4,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
+from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import run_in_thread
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from coordq.fleet.routing.cache import RouteCacheStats
     from coordq.fleet.routing.model import Route, RouteDecision
     from coordq.fleet.routing.registry_router import RegistryRouter
-
-R = TypeVar("R")
 
 
 class AsyncRoutingAPI(AsyncAPIBase):
@@ -72,10 +71,13 @@ class AsyncRoutingAPI(AsyncAPIBase):
         Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding),
         RedisUnreachable.
         """
-        self.context.router.check(text)
+        from coordq.fleet.routing.model import check_text
+
+        check_text(text)
         await self._refresh()
         router = self.context.router.current
-        return await self._compute(lambda: router.route(text, top=top, among=among, fresh=fresh))
+        decide = partial(router.route, text, top=top, among=among, fresh=fresh)
+        return decide() if self.context.router.is_quick else await run_in_thread(decide)
 
     async def routes(self) -> Mapping[str, Route]:
         """Returns all that a text can be routed to now, with the texts that describe it."""
@@ -130,10 +132,6 @@ class AsyncRoutingAPI(AsyncAPIBase):
         except BaseException:
             router.registry_unavailable()
             raise
-
-    async def _compute(self, function: Callable[[], R]) -> R:
-        """Calls an embedder, in a thread if it may take long."""
-        return function() if self.context.router.is_quick else await run_in_thread(function)
 
 
 class RoutingContext:

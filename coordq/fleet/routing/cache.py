@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.confidence_interval import wilson_interval
 from coordq.base.json_fields import JSONFields
-from coordq.base.number_validation import is_number, is_whole
+from coordq.base.number_validation import is_number, whole
 from coordq.errors import InvalidOption
 from coordq.fleet.routing.model import RouteDecision
 from coordq.fleet.routing.similarity import key_terms
@@ -53,8 +53,8 @@ class RouteCacheOptions:
     compared. 0: never, and the false-route rate is unknown."""
 
     def __post_init__(self) -> None:
-        _check("size", self.size, 0, SIZE_MAX)
-        _check("check_every", self.check_every, 0, 2**31)
+        whole("size", self.size, 0, SIZE_MAX)
+        whole("check_every", self.check_every, 0, 2**31)
         _check_number("similarity", self.similarity)
         _check_number("margin", self.margin)
         if not 0 < self.similarity < 2:  # noqa: PLR2004 - above 1 it is switched off
@@ -245,15 +245,8 @@ def clearance(decision: RouteDecision) -> float:
     return min(from_threshold, decision.margin)
 
 
-def _share(part: int, whole: int) -> float | None:
-    return part / whole if whole else None
-
-
-def _check(option: str, value: Any, low: int, high: int) -> None:
-    if not is_whole(value, low, high):
-        raise InvalidOption(
-            f"{option}={value!r}: use a whole number from {low} to {high}.", option=option
-        )
+def _share(part: int, total: int) -> float | None:
+    return part / total if total else None
 
 
 def _check_number(option: str, value: Any) -> None:

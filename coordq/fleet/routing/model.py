@@ -63,12 +63,15 @@ def checked_route(name: Any, given: Any) -> Route:
     for key in given:
         if key not in _KEYS:
             raise _invalid(name, f"{key!r} is not known; known here: {', '.join(_KEYS)}")
-    return Route(name, _texts(name, given.get("texts")), _threshold(name, given.get("threshold")))
+    texts, threshold = _texts(name, given.get("texts")), given.get("threshold")
+    return Route(name, texts, None if threshold is None else check_threshold(threshold, name))
 
 
-def check_threshold(value: Any) -> float:
+def check_threshold(value: Any, route: str = "") -> float:
     """`value` itself when it is a valid threshold. Raises InvalidInput (invalid-routes)."""
-    return _checked_threshold("", value)
+    if not is_number(value, -1, 1):
+        raise _invalid(route, f"threshold = {_excerpt(value)}: write a number from -1 to 1")
+    return float(value)
 
 
 def check_text(text: Any) -> str:
@@ -107,16 +110,6 @@ def _texts(name: str, given: Any) -> tuple[str, ...]:
                 name, f"a text of {len(text):,} characters is too long: at most {PHRASE_MAX:,}"
             )
     return tuple(dict.fromkeys(texts))
-
-
-def _threshold(name: str, value: Any) -> float | None:
-    return None if value is None else _checked_threshold(name, value)
-
-
-def _checked_threshold(name: str, value: Any) -> float:
-    if not is_number(value, -1, 1):
-        raise _invalid(name, f"threshold = {_excerpt(value)}: write a number from -1 to 1")
-    return float(value)
 
 
 def _excerpt(value: Any) -> str:

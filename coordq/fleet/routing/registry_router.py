@@ -12,7 +12,7 @@ from coordq.base.clock import monotonic
 from coordq.fleet.agents.directory import AWAY, AgentQuery, AgentView, Directory
 from coordq.fleet.agents.directory import STATES as ALL_STATES
 from coordq.fleet.routing.cache import RouteCacheOptions
-from coordq.fleet.routing.model import PHRASE_MAX, PHRASES_MAX, Route, Routes, check_text, checked
+from coordq.fleet.routing.model import PHRASE_MAX, PHRASES_MAX, Route, Routes, checked
 from coordq.fleet.routing.router import SemanticRouter
 from coordq.fleet.routing.routes_file import RoutesFile, read_routes
 from coordq.fleet.routing.similarity.embedder import Embedding
@@ -65,11 +65,6 @@ class RegistryRouter:
         with self._lock:
             self.current, self._declared, self._agents = router, declared, agents
             self._updated_s, self._seen = float("-inf"), None
-
-    @staticmethod
-    def check(text: str) -> None:
-        """Raises the errors of `SemanticRouter.route` for a text that cannot be routed."""
-        check_text(text)
 
     @property
     def is_quick(self) -> bool:

@@ -128,7 +128,8 @@ class SemanticRouter:
         check_top(top)
         only = None if among is None else frozenset(among)
         use_cache = not fresh and only is None
-        found = self._from_cache(text) if use_cache else None
+        with self._lock:
+            found = self._cache.same(text) if use_cache else None
         found = found or self._from_vectors(text, only, use_cache=use_cache)
         return found if len(found.routes) <= top else replace(found, routes=found.routes[:top])
 
@@ -138,10 +139,6 @@ class SemanticRouter:
             return self._cache.report()
 
     # -- one decision --------------------------------------------------------------------------
-
-    def _from_cache(self, text: str) -> RouteDecision | None:
-        with self._lock:
-            return self._cache.same(text)
 
     def _from_vectors(
         self, text: str, among: frozenset[str] | None, *, use_cache: bool
@@ -196,7 +193,8 @@ class SemanticRouter:
     ) -> RouteDecision:
         own = self._phrases.get(folded(text).strip(), ())
         matches = sorted(name for name in own if among is None or name in among)
-        candidates = self._phrases_first(matches, text, found)[:TOP_MAX]
+        first = [self._candidate(1.0, name, text.strip()) for name in matches]
+        candidates = [*first, *(one for one in found if one.route not in matches)][:TOP_MAX]
         near = tuple(one.route for one in candidates if one.near)
         rule: Rule = "phrase" if matches else "nearest" if near else "none"
         if not near and self.fallback is not None:
@@ -209,13 +207,6 @@ class SemanticRouter:
             embedder=self.embedder.name,
             version=self.version,
         )
-
-    def _phrases_first(
-        self, matches: list[str], text: str, found: list[RouteCandidate]
-    ) -> list[RouteCandidate]:
-        """Put routes first that have the text as a phrase, with the highest score."""
-        first = [self._candidate(1.0, name, text.strip()) for name in matches]
-        return first + [one for one in found if one.route not in matches]
 
     def _candidate(self, score: float, name: str, phrase: str) -> RouteCandidate:
         own = self._routes[name].threshold

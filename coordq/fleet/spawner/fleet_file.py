@@ -16,7 +16,7 @@ write.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final, Self, get_args
 
@@ -52,6 +52,8 @@ SHOWN_MAX: Final = 60
 """Characters of a wrong value that an error message shows."""
 LEASE_BEATS: Final = 3
 """A lease lasts at least this many heartbeats: one lost heartbeat must not cost a claim."""
+JITTER: Final = 0.25
+"""The largest part of a wait that is taken off at random."""
 
 
 class Table(BaseModel):
@@ -103,6 +105,23 @@ class RestartConfig(Table):
                 f"too many within {self.window:g}s: write a longer window, or a shorter max_delay"
             )
         return self
+
+    def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
+        """The deaths that still count."""
+        return [moment for moment in deaths if now - moment < self.window]
+
+    def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
+        """How long to wait before the next start; None if there were too many.
+
+        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
+        """
+        counted = len(self.recent(deaths, now=now))
+        if counted > self.max_restarts:
+            return None
+        if not counted:
+            return 0.0
+        wait_s = min(self.max_delay, self.initial_delay * 2.0 ** (counted - 1))
+        return wait_s * (1 - JITTER * chance)
 
 
 class AutoscaleConfig(Table):

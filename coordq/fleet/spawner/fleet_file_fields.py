@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 from pydantic import PlainValidator, ValidationInfo
 
 from coordq.base.file_reader import VARIABLE_NAME, read_duration, substitute
-from coordq.base.names import check_name
+from coordq.base.names import check_name, invalid_name
 from coordq.base.number_validation import is_number, is_whole
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
@@ -35,12 +35,7 @@ def check_short_name(kind: str, text: object) -> str:
     """
     name = check_name(kind, text)
     if ":" in name or len(name) > NAME_MAX:
-        raise InvalidInput(
-            f"{kind} name {name!r} is not allowed: write at most {NAME_MAX} characters, no ':'.",
-            code="invalid-name",
-            kind=kind,
-            name=name,
-        )
+        raise invalid_name(kind, name, f"write at most {NAME_MAX} characters, no ':'")
     return name
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -19,40 +18,11 @@ from coordq.fleet.spawner.fleet_file import (
 )
 from coordq.work.process.logs import Format
 
-JITTER: Final = 0.25
-"""The largest part of a wait that is taken off at random."""
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor has no tasks to finish, it only hands over."""
 SUPERVISOR_START_S: Final = 60.0
 _OURS: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of variables that set options of commands: those of the spawner are not handed on."""
-
-
-@dataclass(frozen=True, slots=True)
-class RestartPolicy:
-    """The limit of restarts, and the waits before them. Times are seconds."""
-
-    max_restarts: int = 5
-    window_s: float = 60.0
-    initial_delay_s: float = 0.5
-    max_delay_s: float = 15.0
-
-    def recent(self, deaths: Sequence[float], *, now: float) -> list[float]:
-        """The deaths that still count."""
-        return [moment for moment in deaths if now - moment < self.window_s]
-
-    def wait_s(self, deaths: Sequence[float], *, now: float, chance: float) -> float | None:
-        """How long to wait before the next start; None if there were too many.
-
-        deaths: when the process died, the last time included. chance: a random number, 0 to 1.
-        """
-        counted = len(self.recent(deaths, now=now))
-        if counted > self.max_restarts:
-            return None
-        if not counted:
-            return 0.0
-        wait_s = min(self.max_delay_s, self.initial_delay_s * 2.0 ** (counted - 1))
-        return wait_s * (1 - JITTER * chance)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +55,7 @@ class LaunchSpec:
     folder: Path
     size: int
     """How many are started at first."""
-    restart_policy: RestartPolicy
+    restart_policy: RestartConfig
     drain_s: float
     """How long a process may take to finish its tasks and exit."""
     start_s: float
@@ -132,7 +102,7 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         environment=_environment(shared, fleet.environment, group.environment),
         folder=shared.folder,
         size=group.min_workers,
-        restart_policy=_restart_policy(group.restart),
+        restart_policy=group.restart,
         drain_s=group.limits.drain_timeout,
         start_s=group.start_timeout,
         scaling_rule=_scaling_rule(group),
@@ -162,7 +132,7 @@ def _of_supervisor(chosen: SupervisorConfig, fleet: FleetFile, shared: FleetSett
         environment=_environment(shared, fleet.environment, chosen.environment),
         folder=shared.folder,
         size=1,
-        restart_policy=_restart_policy(chosen.restart),
+        restart_policy=chosen.restart,
         drain_s=SUPERVISOR_END_S,
         start_s=SUPERVISOR_START_S,
         is_supervisor=True,
@@ -206,12 +176,6 @@ def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str,
     if shared.namespace:
         values["COORDQ_NAMESPACE"] = shared.namespace
     return values
-
-
-def _restart_policy(restart: RestartConfig) -> RestartPolicy:
-    return RestartPolicy(
-        restart.max_restarts, restart.window, restart.initial_delay, restart.max_delay
-    )
 
 
 def _scaling_rule(group: GroupConfig) -> ScalingRule | None:

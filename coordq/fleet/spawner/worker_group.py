@@ -204,7 +204,7 @@ class WorkerGroup:
     def _give_up(self, slot: WorkerSlot, how: str) -> None:
         slot.failure = how
         self.gave_up = True
-        window = format_duration(self.spec.restart_policy.window_s * 1000)
+        window = format_duration(self.spec.restart_policy.window * 1000)
         detail = f"worker {slot.number}: ended {len(slot.deaths)} times within {window}"
         _log.error("%s gives up %s, the last one %s", self.name, detail, how)
         self._redis.record_event(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Self
 
 from coordq.base import features
 from coordq.base.durations import format_duration
-from coordq.base.names import check_name
+from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import join_names, pluralize
 from coordq.engine.api_base import AsyncAPIBase
@@ -152,9 +152,7 @@ class AsyncFleetAPI(AsyncAPIBase):
         """
         if not isinstance(on, bool):
             raise InvalidOption(f"on={on!r}: say True or False.", option="on")
-        for option, text in (("reason", reason), ("by", by)):
-            if not isinstance(text, str):
-                raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+        by, reason = check_is_text("by", by), check_is_text("reason", reason)
         # first the leader has to know that it must not do otherwise
         await self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
         changed = False

@@ -6,9 +6,8 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import check_range
-from coordq.errors import InvalidOption
 
 _YEAR_S: Final = 365 * 86_400
 _OF_THE_LEADER: Final = (
@@ -69,11 +68,7 @@ class SupervisorSettings:
         check_range("dead_retention_s", self.dead_retention_s, 0, 10 * _YEAR_S)
         check_range("event_retention_s", self.event_retention_s, 0, 10 * _YEAR_S)
         check_range("stuck_after_s", self.stuck_after_s, 0.1, _YEAR_S)
-        if self.on_minority not in {"auto", "read-only", "continue"}:
-            raise InvalidOption(
-                f"on_minority = {self.on_minority!r}: use auto, read-only or continue.",
-                option="on_minority",
-            )
+        check_choice("on_minority", self.on_minority, ("auto", "read-only", "continue"))
         if self.zone:
             check_name("zone", self.zone)
         if self.name:
@@ -87,7 +82,3 @@ class SupervisorSettings:
     def of_the_leader(self) -> dict[str, Any]:
         """The settings that apply to the whole fleet while this supervisor leads."""
         return {name: getattr(self, name) for name in _OF_THE_LEADER}
-
-    def to_dict(self) -> dict[str, Any]:
-        """The settings as plain JSON, for another process."""
-        return dataclasses.asdict(self)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -30,7 +29,7 @@ class AccessView:
     Without a topology every agent may send to every other.
     """
 
-    __slots__ = ("_allowed", "_managers", "_may_send", "_members", "_peers", "topology", "version")
+    __slots__ = ("_allowed", "_managers", "_members", "_peers", "topology", "version")
 
     def __init__(self, version: int = 0, topology: Topology | None = None) -> None:
         self.version = version
@@ -39,9 +38,6 @@ class AccessView:
         self._members = dict.fromkeys(topology.members if topology else ())
         self._managers: dict[str, str] = dict(topology.reporting_lines()) if topology else {}
         self._peers = _peers(topology) if topology else {}
-        self._may_send: Callable[[str, str], bool] = self._is_peer
-        if topology is not None and topology.kind == "mesh":
-            self._may_send = _is_connected
 
     def can_send(self, sender: str, receiver: str) -> AccessDecision:
         """Whether `sender` may send to `receiver`, and why not.
@@ -53,7 +49,7 @@ class AccessView:
             return self._allowed
         members = self._members
         if sender in members and receiver in members:
-            if self._may_send(sender, receiver):
+            if topology.kind == "mesh" or receiver in self._peers.get(sender, ()):
                 return self._allowed
             return AccessDecision(False, self._denial(sender, receiver), self.version)  # noqa: FBT003
         if topology.non_members == "allow":
@@ -96,10 +92,6 @@ class AccessView:
     def __contains__(self, agent: object) -> bool:
         return agent in self._members
 
-    def _is_peer(self, sender: str, receiver: str) -> bool:
-        peers = self._peers.get(sender)
-        return peers is not None and receiver in peers
-
     def _denial(self, sender: str, receiver: str) -> str:
         topology = self.topology
         assert topology is not None
@@ -123,10 +115,6 @@ class AccessView:
         if topology.one_way and sender in self._peers.get(receiver, ()):
             return f"{start}their link is one-way, in the other direction{version}."
         return f"{start}they have no link{version}."
-
-
-def _is_connected(_sender: str, _receiver: str) -> bool:
-    return True
 
 
 def _peers(topology: Topology) -> dict[str, set[str]]:

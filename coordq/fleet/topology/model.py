@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from itertools import combinations, pairwise
 from typing import Any, Final
 
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import plain, read_json
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.base.wording import did_you_mean
@@ -88,14 +88,11 @@ class Topology:
 
     def to_json(self) -> dict[str, Any]:
         """The fields without defaults; `read_topology` reads them."""
-        shown_fields: dict[str, Any] = {}
-        for one in fields(self):
-            value = getattr(self, one.name)
-            if one.name in {"kind", "members"} or value != one.default:
-                shown_fields[one.name] = (
-                    value.to_json() if isinstance(value, AdaptiveRules) else _plain(value)
-                )
-        return shown_fields
+        return {
+            one.name: plain(value)
+            for one in fields(self)
+            if (value := getattr(self, one.name)) != one.default
+        }
 
     def to_text(self) -> str:
         """The text that Redis stores."""
@@ -111,10 +108,6 @@ class Topology:
         adaptive = ", adaptive" if self.adapt is not None else ""
         kind = "mesh" if self.kind == "groups" else self.kind
         return f"{kind} of {len(self.members)}{more.get(self.kind, '')}{adaptive}"
-
-
-def _plain(value: Any) -> Any:
-    return [_plain(one) for one in value] if isinstance(value, tuple) else value
 
 
 # -- parsing ---------------------------------------------------------------------------------------

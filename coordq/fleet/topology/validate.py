@@ -42,19 +42,15 @@ def check_topology(topology: Topology) -> Topology:
     """
     found = find_problems(topology)
     if found:
+        more = f" ({len(found) - 1} more wrong)" if len(found) > 1 else ""
         raise InvalidInput(
-            _summary(found),
+            found[0].message + more,
             code="invalid-topology",
             rule=found[0].rule,
             agents=list(found[0].agents),
             problems=[one.to_json() for one in found],
         )
     return topology
-
-
-def _summary(found: Sequence[Problem]) -> str:
-    more = f" ({len(found) - 1} more wrong)" if len(found) > 1 else ""
-    return found[0].message + more
 
 
 def find_problems(topology: Topology) -> tuple[Problem, ...]:
@@ -184,23 +180,15 @@ def make_graph(nodes: Iterable[str], links: Iterable[tuple[str, str]], *, one_wa
     return {node: list(ends) for node, ends in graph.items()}
 
 
-def distances_from(graph: Graph, start: str) -> dict[str, int]:
-    """The number of hops to each node that can be reached, by breadth-first search."""
-    distances, queue = {start: 0}, [start]
-    for node in queue:
-        for neighbor in graph[node]:
-            if neighbor not in distances:
-                distances[neighbor] = distances[node] + 1
-                queue.append(neighbor)
-    return distances
-
-
 def connected_components(graph: Graph) -> Iterator[set[str]]:
     """The parts of a two-way graph that have no link to each other."""
     seen: set[str] = set()
     for node in graph:
         if node not in seen:
-            part = set(distances_from(graph, node))
+            part, queue = {node}, [node]
+            for reached in queue:
+                queue += (one for one in graph[reached] if one not in part)
+                part.update(graph[reached])
             seen |= part
             yield part
 

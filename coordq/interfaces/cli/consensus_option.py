@@ -45,15 +45,15 @@ def timeout_option(seconds: int) -> Callable[[Function], Function]:
 
 def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None) -> ConsensusGroup:
     """Returns `client.consensus`, or a group in it. It closes with the command."""
+    from coordq.base.addresses import configured_consensus_url
     from coordq.coordination.consensus._sync.api import ConsensusAPI
     from coordq.coordination.consensus.arguments import request_seconds
-    from coordq.coordination.consensus.store_url import configured_url
     from coordq.engine.redis_url import parse
     from coordq.work.process.logs import set_last_resort
 
     set_last_resort()
     redis = parse(cli.url, namespace=cli.namespace)
-    top = ConsensusAPI(configured_url(cli.consensus), redis, request_seconds(timeout))
+    top = ConsensusAPI(configured_consensus_url(cli.consensus), redis, request_seconds(timeout))
     found: ConsensusGroup = click.get_current_context().with_resource(top)
     for name in () if group is None else group.split("/"):
         found = found.group(name)

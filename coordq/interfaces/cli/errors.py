@@ -17,14 +17,6 @@ from coordq.interfaces.cli.views.text_format import json_text
 INTERRUPTED = 130
 
 
-class PartialFailure(Exception):
-    """Ends the command with this exit code, after it has printed what failed."""
-
-    def __init__(self, exit_code: int) -> None:
-        super().__init__(exit_code)
-        self.exit_code = exit_code
-
-
 def wants_json(args: Sequence[str]) -> bool:
     """Whether errors are printed as JSON. Works for arguments that cannot be parsed, too."""
     options = args[: args.index("--")] if "--" in args else args
@@ -34,13 +26,9 @@ def wants_json(args: Sequence[str]) -> bool:
 
 def report(error: Exception, *, as_json: bool) -> int:
     """Print an error to stderr, and return its exit code."""
-    if settings.get("DEBUG") and not isinstance(
-        error, click.ClickException | click.Abort | PartialFailure
-    ):
+    if settings.get("DEBUG") and not isinstance(error, click.ClickException | click.Abort):
         print_text(*traceback_lines(error), err=True)
     match error:
-        case PartialFailure():
-            return error.exit_code
         case click.Abort():
             return 1 if isinstance(error.__cause__, EOFError) else INTERRUPTED
         case click.UsageError():

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from coordq.interfaces.cli.views.table import (
-    Column,
+    Columns,
     Fields,
-    Row,
     print_fields,
     print_json,
     print_table,
@@ -73,19 +72,12 @@ class GlobalOptions:
         else:
             print_fields(to_fields(value))
 
-    def print_table(
-        self,
-        items: Sequence[T],
-        columns: Sequence[Column],
-        to_rows: Callable[[Sequence[T]], Iterable[Row]],
-        *,
-        empty: str,
-    ) -> None:
+    def print_table(self, items: Sequence[T], columns: Columns[T], *, empty: str) -> None:
         """Print a list: as JSON with --json, or else as a table. empty: shown for no rows."""
         if self.json:
             print_json(items)
         else:
-            print_table(columns, to_rows(items), empty=empty)
+            print_table(columns, items, empty=empty)
 
 
 def _store(ctx: click.Context, param: click.Parameter, value: Any) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -20,148 +22,91 @@ else:
     Type = click.ParamType  # in older versions of click it takes no parameter
 
 
-class Duration(Type):
-    """A duration such as 5m; the value is in seconds."""
+class ParsedType(Type):
+    """A type whose values a function parses, which raises BadParameter."""
 
-    name = "duration"
+    def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
+        self.name, self._parse = name, parse
 
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        """The duration in seconds."""
-        if isinstance(value, int | float):
-            return float(value)
-        found = parse_duration(str(value))
-        if found is None:
-            self.fail(f"{value!r} is not a duration: use 90, 90s, 5m, 2h or 1d.", param, ctx)
-        return found
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse text; a default that is not text stays as it is."""
+        return self._parse(value) if isinstance(value, str) else value
 
 
-class Size(Type):
-    """An amount of memory such as 64MB; the value is in bytes."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """The size in bytes."""
-        if isinstance(value, int):
-            return value
-        match = _SIZE.fullmatch(str(value).strip())
-        if match is None:
-            self.fail(f"{value!r} is not a size: use 1000000, 512KB, 64MB or 1GB.", param, ctx)
-        power = " kmgt".index(match.group(2).lower() or " ")
-        return int(float(match.group(1)) * 1024**power)
+def _duration(text: str) -> float:
+    """A duration such as 5m, in seconds."""
+    found = parse_duration(text)
+    if found is None:
+        raise click.BadParameter(f"{text!r} is not a duration: use 90, 90s, 5m, 2h or 1d.")
+    return found
 
 
-class Timestamp(Type):
-    """A date and time, or seconds since 1970.
+def _durations(text: str) -> tuple[float, ...]:
+    """Durations such as 1s,10s,5m, in seconds."""
+    return tuple(map(_duration, text.split(",")))
+
+
+def _size(text: str) -> int:
+    """An amount of memory such as 64MB, in bytes."""
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
+        raise click.BadParameter(f"{text!r} is not a size: use 1000000, 512KB, 64MB or 1GB.")
+    power = " kmgt".index(match.group(2).lower() or " ")
+    return int(float(match.group(1)) * 1024**power)
+
+
+def _time(text: str, *, has_zone_option: bool = False) -> datetime | float:
+    """A date and time, or seconds since 1970. Without a time zone, it is in that of this machine.
 
     has_zone_option: another option names the time zone, so that times without one stay as they are.
     """
-
-    name = "time"
-
-    def __init__(self, *, has_zone_option: bool = False) -> None:
-        self._has_zone_option = has_zone_option
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> datetime | float:
-        """The time; without a time zone, it is in the one of this machine."""
-        if isinstance(value, datetime | int | float):
-            return value
-        text = str(value).strip()
-        if re.fullmatch(r"\d+(\.\d+)?", text, re.ASCII):
-            return float(text)
-        try:
-            time = datetime.fromisoformat(text)
-            return time if time.tzinfo or self._has_zone_option else time.astimezone()
-        except (ValueError, OverflowError, OSError):
-            self.fail(
-                f"{value!r} is not a time: use 2026-01-31T18:00, 2026-01-31T18:00:00+01:00 or "
-                "seconds since 1970.",
-                param,
-                ctx,
-            )
+    if re.fullmatch(r"\d+(\.\d+)?", text.strip(), re.ASCII):
+        return float(text)
+    try:
+        time = datetime.fromisoformat(text.strip())
+        return time if time.tzinfo or has_zone_option else time.astimezone()
+    except (ValueError, OverflowError, OSError):
+        raise click.BadParameter(
+            f"{text!r} is not a time: use 2026-01-31T18:00, 2026-01-31T18:00:00+01:00 or "
+            "seconds since 1970."
+        ) from None
 
 
-class Pair(Type):
-    """`name=value`; the value is a tuple."""
-
-    name = "name=value"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[str, str]:
-        """The name and the value."""
-        if isinstance(value, tuple):
-            return value
-        name, equals, text = str(value).partition("=")
-        if not (name and equals):
-            self.fail(f"{value!r} is not of the form name=value.", param, ctx)
-        return name, text
+def _pair(text: str) -> tuple[str, str]:
+    """The name and the value in `name=value`."""
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise click.BadParameter(f"{text!r} is not of the form name=value.")
+    return name, value
 
 
-class Queues(Type):
-    """Queues with weights, such as a,b:3."""
-
-    name = "queues"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[tuple[str, int], ...]:
-        """(name, weight) pairs; the default weight is 1."""
-        if isinstance(value, tuple):
-            return value
-        return tuple(self._one(part, param, ctx) for part in str(value).split(",") if part.strip())
-
-    def _one(
-        self, part: str, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[str, int]:
-        name, colon, weight = part.strip().rpartition(":")
-        if not colon:
-            return part.strip(), 1
-        if not (weight.isascii() and weight.isdecimal() and len(weight) <= WEIGHT_DIGITS_MAX):
-            self.fail(f"{part!r}: the weight after the colon must be a whole number.", param, ctx)
-        return name, int(weight)
+def _queues(text: str) -> tuple[tuple[str, int], ...]:
+    """Queues with weights, such as a,b:3, as (name, weight) pairs; the default weight is 1."""
+    return tuple(_queue(part) for part in text.split(",") if part.strip())
 
 
-class DurationList(Type):
-    """Durations such as 1s,10s,5m; the values are in seconds."""
-
-    name = "durations"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[float, ...]:
-        """The durations in seconds."""
-        if isinstance(value, tuple):
-            return value
-        return tuple(Duration().convert(part, param, ctx) for part in str(value).split(","))
+def _queue(text: str) -> tuple[str, int]:
+    name, colon, weight = text.strip().rpartition(":")
+    if not colon:
+        return text.strip(), 1
+    if not (weight.isascii() and weight.isdecimal() and len(weight) <= WEIGHT_DIGITS_MAX):
+        raise click.BadParameter(f"{text!r}: the weight after the colon must be a whole number.")
+    return name, int(weight)
 
 
-class Descriptors(Type):
+def _descriptors(text: str) -> tuple[int, ...]:
     """File descriptors that a process inherits from its spawner, such as 5,7."""
-
-    name = "descriptors"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[int, ...]:
-        """The numbers."""
-        if isinstance(value, tuple):
-            return value
-        numbers = str(value).split(",")
-        if not all(number.isascii() and number.isdecimal() for number in numbers):
-            self.fail(f"{value!r} is not a list of file descriptors: use 5 or 5,7.", param, ctx)
-        return tuple(int(number) for number in numbers)
+    numbers = text.split(",")
+    if not all(number.isascii() and number.isdecimal() for number in numbers):
+        raise click.BadParameter(f"{text!r} is not a list of file descriptors: use 5 or 5,7.")
+    return tuple(int(number) for number in numbers)
 
 
-DURATION: Final = Duration()
-DURATIONS: Final = DurationList()
-SIZE: Final = Size()
-TIME: Final = Timestamp()
-LOCAL_TIME: Final = Timestamp(has_zone_option=True)
-PAIR: Final = Pair()
-QUEUES: Final = Queues()
-DESCRIPTORS: Final = Descriptors()
+DURATION: Final = ParsedType("duration", _duration)
+DURATIONS: Final = ParsedType("durations", _durations)
+SIZE: Final = ParsedType("size", _size)
+TIME: Final = ParsedType("time", _time)
+LOCAL_TIME: Final = ParsedType("time", partial(_time, has_zone_option=True))
+PAIR: Final = ParsedType("name=value", _pair)
+QUEUES: Final = ParsedType("queues", _queues)
+DESCRIPTORS: Final = ParsedType("descriptors", _descriptors)

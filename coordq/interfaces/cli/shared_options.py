@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import getpass
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
+from coordq.base.file_reader import read_text
 from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
-from coordq.errors import NotFound
+from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import option, option_group
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION
 from coordq.interfaces.cli.views.table import print_text
@@ -75,7 +75,7 @@ def confirm(question: str, *, yes: bool) -> None:
         )
     if not click.confirm(printable(question), err=True):
         print_text("Nothing was changed.", err=True)
-        raise PartialFailure(1)
+        raise click.exceptions.Exit(1)
 
 
 def user_name(default: str = "operator") -> str:
@@ -111,3 +111,16 @@ def print_changed(cli: GlobalOptions, verb: str, changed: int, ids: tuple[str, .
     missing = len(set(ids)) - changed
     if missing > 0:
         raise NotFound(f"{missing} of the {len(set(ids))} given ids are not dead letters.")
+
+
+def read_input(file: str, **facts: Any) -> str:
+    """The text of a file; - is stdin. Raises InvalidInput with `facts`, which include its code."""
+    try:
+        return read_text(sys.stdin.buffer if file == "-" else Path(file))
+    except ValueError as error:
+        raise InvalidInput(f"{'stdin' if file == '-' else file}: {error}.", **facts) from error
+
+
+def given_options(options: Mapping[str, Any], **renamed: str) -> dict[str, Any]:
+    """The options that the user has given. renamed: the client's names for some of them."""
+    return {renamed.get(name, name): one for name, one in options.items() if one not in (None, ())}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any, Final
 
 import click
@@ -10,6 +9,7 @@ import click
 import coordq
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, PAIR, TIME
+from coordq.interfaces.cli.shared_options import given_options
 
 arguments_options = option_group(
     click.argument("pairs", nargs=-1, metavar="[KEY=VALUE]..."),
@@ -71,13 +71,6 @@ enqueue_options = option_group(
 """Options for single tasks, which schedules do not have."""
 
 
-_PLURALS: Final = {
-    "capability": "capabilities",
-    "limit": "limits",
-    "header": "headers",
-    "after": "depends_on",
-}
-"""Repeatable options, and the arguments for all their values."""
 _QUORUM: Final = {
     "quorum": "agree",
     "faults": "faults",
@@ -90,9 +83,9 @@ _QUORUM: Final = {
 
 def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     """The keyword arguments of `client.tasks.enqueue` for the options of a command."""
-    options = {
-        _PLURALS.get(name, name): value for name, value in chosen.items() if value not in {None, ()}
-    }
+    options = given_options(
+        chosen, capability="capabilities", limit="limits", header="headers", after="depends_on"
+    )
     if quorum := {field: options.pop(name) for name, field in _QUORUM.items() if name in options}:
         options["quorum"] = quorum
     if "headers" in options:
@@ -104,15 +97,18 @@ def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     return options
 
 
-_DURATIONS: Final = (
-    "delay",
-    "unique_for",
-    "timeout",
-    "expires",
-    "total_timeout",
-    "estimate",
-    "result_ttl",
-    "wait",
+_TYPES: Final = {"at": TIME} | dict.fromkeys(
+    (
+        "delay",
+        "unique_for",
+        "timeout",
+        "expires",
+        "total_timeout",
+        "estimate",
+        "result_ttl",
+        "wait",
+    ),
+    DURATION,
 )
 
 
@@ -121,15 +117,9 @@ def from_file(given: dict[str, Any]) -> dict[str, Any]:
 
     Raises click.BadParameter for invalid ones. The client checks everything else.
     """
-    options = dict(given)
-    for key in _DURATIONS:
-        if isinstance(options.get(key), str):
-            options[key] = DURATION.convert(options[key], None, None)
-    if isinstance(options.get("at"), str):
-        at: datetime | float = TIME.convert(options["at"], None, None)
-        options["at"] = at
+    options = {key: _TYPES[key](one) if key in _TYPES else one for key, one in given.items()}
     if isinstance(options.get("backoff"), str):
-        options |= to_options({"backoff": DURATIONS.convert(options["backoff"], None, None)})
+        options |= to_options({"backoff": DURATIONS(options["backoff"])})
     if isinstance(options.get("capabilities"), list):
         options["capabilities"] = tuple(options["capabilities"])
     return options

@@ -9,8 +9,15 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.base.names import check_name
-from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, PayloadTooLarge, StaleClaim
+from coordq.base.names import check_name, invalid_name
+from coordq.errors import (
+    InvalidArguments,
+    InvalidInput,
+    InvalidOption,
+    PayloadTooLarge,
+    StaleClaim,
+    invalid_time,
+)
 from coordq.work.claims.calls import Claimant
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options import to_seconds
@@ -27,11 +34,7 @@ def check_lease(lease: object) -> int:
     """Returns a lease in milliseconds. Raises InvalidOption (invalid-time)."""
     lease_ms = round(to_seconds("lease", lease) * 1000)
     if not LEASE_MIN_MS <= lease_ms <= LEASE_MAX_MS:
-        raise InvalidOption(
-            f"lease={lease!r}: give from 0.1 seconds to 12 hours.",
-            code="invalid-time",
-            option="lease",
-        )
+        raise invalid_time("lease", f"lease={lease!r}: give from 0.1 seconds to 12 hours.")
     return lease_ms
 
 
@@ -83,12 +86,7 @@ def make_claimant(
 ) -> Claimant:
     """Checks the arguments of a claim. Raises InvalidInput (invalid-name), InvalidOption."""
     if ":" in check_name("claimant", name):
-        raise InvalidInput(
-            f"claimant name {name!r} is not allowed: leave out ':'.",
-            code="invalid-name",
-            kind="claimant",
-            name=name,
-        )
+        raise invalid_name("claimant", name, "leave out ':'")
     return Claimant(
         name,
         "" if role == "" else check_name("role", role),

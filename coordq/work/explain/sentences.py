@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from coordq.base.durations import format_duration
-from coordq.base.json_fields import read_json
-from coordq.base.wording import closest
+from coordq.base.json_fields import parse_object
+from coordq.base.wording import closest, join_names
 from coordq.work.claims.calls import Claimant
 from coordq.work.limits.calls import LimitWait
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
+from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import WorkerView
 
@@ -31,25 +32,12 @@ SHOWN_MAX: Final = 5
 """How many tasks are named."""
 
 
-class ReadOnlyReason(Protocol):
-    """Who made the fleet read-only, and why. Packages of one level do not import each other."""
-
-    @property
-    def by_operator(self) -> bool: ...
-    @property
-    def no_majority(self) -> bool: ...
-    @property
-    def who(self) -> str: ...
-    @property
-    def reason(self) -> str: ...
-
-
 def explain_task(
     details: TaskDetails,
     workers: Sequence[WorkerView],
     *,
     claimants: Iterable[Claimant] = (),
-    stopped: ReadOnlyReason | None = None,
+    stopped: ReadOnlyMode | None = None,
 ) -> str:
     """Explain the state of a task.
 
@@ -85,7 +73,7 @@ def _how_to_retry(task: Task) -> str:
     return f" Retry it with `coordq queue dead-letter requeue {task.id}`{with_flow}."
 
 
-def _explain_read_only(stopped: ReadOnlyReason) -> str:
+def _explain_read_only(stopped: ReadOnlyMode) -> str:
     if stopped.no_majority:
         return f"The fleet is read-only while {stopped.reason}. See `coordq consensus status`."
     who = "an operator" if stopped.by_operator else "its leader"
@@ -180,7 +168,7 @@ def _explain_ready(
     if not outside and (unserved := explain_unserved(task.queue, task.spec.route, workers)):
         return unserved
     serving = [worker for worker in workers if task.queue in _queues_of(worker)]
-    able = [worker for worker in serving if _can_run(worker, task)]
+    able = [worker for worker in serving if _serves_route(worker, task.spec.route)]
     return (
         _explain_limit(details.limit_wait)
         if details.limit_wait
@@ -329,11 +317,7 @@ def _list_field(agent: dict[str, object], key: str) -> list[object]:
 
 def can_claim(worker: WorkerView, task: Task) -> bool:
     """Whether a worker serves the queue of a task, and has an agent for it."""
-    return task.queue in _queues_of(worker) and _can_run(worker, task)
-
-
-def _can_run(worker: WorkerView, task: Task) -> bool:
-    return _serves_route(worker, task.spec.route)
+    return task.queue in _queues_of(worker) and _serves_route(worker, task.spec.route)
 
 
 def _serves_route(worker: WorkerView, route: str) -> bool:
@@ -349,8 +333,7 @@ def _serves_route(worker: WorkerView, route: str) -> bool:
 
 
 def _list_some(names: list[str]) -> str:
-    shown = ", ".join(names[:_SHOWN_MAX]) or "none"
-    return shown + (f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else "")
+    return join_names(names, _SHOWN_MAX) or "none"
 
 
 _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
@@ -408,11 +391,7 @@ def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
         return {"kind": "approval", "key": ""}
     if task.spec.waits_for.startswith("s:"):
         return {"kind": "signal", "name": task.spec.waits_for[2:]}
-    try:
-        wait = read_json(fields.get("wait", b"{}"))
-    except ValueError:
-        return {}
-    return wait if isinstance(wait, dict) else {}
+    return parse_object(fields.get("wait", b"{}"))
 
 
 def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
@@ -425,9 +404,8 @@ def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
             return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
         case "tasks":
             ids = [str(one) for one in wait.get("ids", ())]
-            more = f" and {len(ids) - SHOWN_MAX} more" if len(ids) > SHOWN_MAX else ""
             noun = "task" if len(ids) == 1 else "tasks"
-            return f"for {noun} {', '.join(ids[:SHOWN_MAX])}{more}"
+            return f"for {noun} {join_names(ids, SHOWN_MAX)}"
         case "time":
             return "for a time that has not come yet"
     return "for something that this version does not know"

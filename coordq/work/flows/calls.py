@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.base.ids import new_id, shard_of
+from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
 from coordq.work.flows.encoding import PAGE_STEPS_MAX, FlowEncoder, StagedAddition, encode_addition
@@ -233,7 +233,7 @@ def cancel(
 def retry(flow_id: str, *, retry_id: str, limit: int = PAGE) -> Call[PageResult]:
     """Retry a page of the tasks that did not succeed; repeat it until there are no more.
 
-    retry_id: from `new_retry_id`, the same for all calls of one retry. The reply raises
+    retry_id: a new id, the same for all calls of one retry. The reply raises
     FlowNotFound, and Conflict if the flow neither failed nor was cancelled.
     """
 
@@ -253,11 +253,6 @@ def retry(flow_id: str, *, retry_id: str, limit: int = PAGE) -> Call[PageResult]
         raise not_found(flow_id)
 
     return Call("flows/retry", shard_of(flow_id), (flow_id, retry_id, limit), read)
-
-
-def new_retry_id() -> str:
-    """An id that the calls of one retry share."""
-    return new_id()
 
 
 def delete(flow_id: str, *, limit: int = PAGE) -> Call[PageResult]:

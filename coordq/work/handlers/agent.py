@@ -19,7 +19,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordq.base.names import check_name
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.handlers.agent_metadata import make_agent_metadata
 from coordq.work.handlers.batch import Batch, check_batch
 from coordq.work.handlers.context import Context
@@ -90,9 +90,7 @@ class Agent:
         )
         self.persona = self.metadata.persona_definition
         if not isinstance(breaker, bool):
-            raise InvalidInput(
-                f"agent {name!r}: breaker={breaker!r:.80}: use True or False.", code="invalid-agent"
-            )
+            raise invalid_agent(f"agent {name!r}: breaker={breaker!r:.80}: use True or False.")
         self.breaker = breaker
         self.middleware = _check_list(name, "middleware", middleware)
         self.hooks = Hooks(self.middleware)
@@ -107,9 +105,7 @@ class Agent:
         """The schedules that its tasks declare, by name."""
         for dependency in self.dependencies:
             if not isinstance(dependency, Dependency):
-                raise InvalidInput(
-                    f"agent {name!r}: {dependency!r} is not a Depends(...).", code="invalid-agent"
-                )
+                raise invalid_agent(f"agent {name!r}: {dependency!r} is not a Depends(...).")
 
     @overload
     def task(
@@ -205,10 +201,9 @@ class Agent:
     def _refuse_single_task_options(self, options: Mapping[str, Any]) -> None:
         for option in _NOT_ALLOWED:
             if option in options:
-                raise InvalidInput(
+                raise invalid_agent(
                     f"agent {self.name!r}: {option}= belongs to a single task:"
-                    f" pass it when you enqueue, with .options({option}=...).",
-                    code="invalid-agent",
+                    f" pass it when you enqueue, with .options({option}=...)."
                 )
 
     def _add_task(self, task: TaskFunction[Any, Any], schedule: object) -> TaskFunction[Any, Any]:
@@ -223,8 +218,8 @@ class Agent:
         try:
             return make()
         except InvalidInput as error:
-            raise InvalidInput(
-                f"agent {self.name!r}, task {task!r}: {error}", code="invalid-agent", task=task
+            raise invalid_agent(
+                f"agent {self.name!r}, task {task!r}: {error}", task=task
             ) from error
 
     def judge(self, task: str, /, *, timeout: float | timedelta = 0) -> Callable[[F], F]:
@@ -244,27 +239,20 @@ class Agent:
         """
         where, frame = f"agent {self.name!r}", inspect.currentframe()
         if not isinstance(task, str) or task not in self.handlers:
-            raise InvalidInput(
+            raise invalid_agent(
                 f"{where} has no task {task!r:.80} to judge: define it first, since every judge "
-                'may have to answer, and name it as in @agent.judge("review").',
-                code="invalid-agent",
+                'may have to answer, and name it as in @agent.judge("review").'
             )
         if "answer" in inspect.signature(self.handlers[task].fn).parameters:
-            raise InvalidInput(
-                f"{where}: rename the parameter `answer` of task {task!r}.", code="invalid-agent"
-            )
+            raise invalid_agent(f"{where}: rename the parameter `answer` of task {task!r}.")
         options = self._check_options(task, lambda: DEFAULTS.merge(timeout=timeout))
 
         def define(fn: F) -> F:
             _check_function(self, fn, "judge handler")
             if task in self.judge_handlers:
-                raise InvalidInput(
-                    f"{where} has a judge handler for {task!r} already.", code="invalid-agent"
-                )
+                raise invalid_agent(f"{where} has a judge handler for {task!r} already.")
             if "answer" not in inspect.signature(fn).parameters:
-                raise InvalidInput(
-                    f"{where}: {fn.__name__!r} needs a parameter `answer`.", code="invalid-agent"
-                )
+                raise invalid_agent(f"{where}: {fn.__name__!r} needs a parameter `answer`.")
             names = _local_names(fn, frame, bare=False)
             self.judge_handlers[task] = Handler(
                 self, fn, name=f"@judge.{task}", options=options, names=names
@@ -333,24 +321,17 @@ class Agent:
             return fn
 
         if callable(pattern):
-            raise InvalidInput(
-                f"agent {self.name!r}: write @agent.on() with parentheses.", code="invalid-agent"
-            )
+            raise invalid_agent(f"agent {self.name!r}: write @agent.on() with parentheses.")
         return define
 
     def _add_listener(self, new: Listener) -> None:
         if new.name in self.listeners:
-            raise InvalidInput(
-                f"agent {self.name!r} has a listener {new.fn.__name__!r} already.",
-                code="invalid-agent",
-            )
+            raise invalid_agent(f"agent {self.name!r} has a listener {new.fn.__name__!r} already.")
         for other in self.listeners.values():
             if new.reads_mailbox and other.reads_mailbox and other.kind == new.kind:
                 kind = f"kind {new.kind!r}" if new.kind else "any kind"
-                raise InvalidInput(
-                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of "
-                    f"{kind} already.",
-                    code="invalid-agent",
+                raise invalid_agent(
+                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of {kind} already."
                 )
         self.listeners[new.name] = new
 
@@ -377,23 +358,20 @@ def _check_name(kind: str, text: object) -> str:
     try:
         return check_name(kind, text)
     except InvalidInput as error:
-        raise InvalidInput(str(error), code="invalid-agent", name=text) from error
+        raise invalid_agent(str(error), name=text) from error
 
 
 def _check_capabilities(agent: str, given: Any) -> frozenset[str]:
     if isinstance(given, str) or not isinstance(given, Collection):
-        raise InvalidInput(
-            f"agent {agent!r}: capabilities={given!r} is not a set of names, such as {{'http'}}.",
-            code="invalid-agent",
+        raise invalid_agent(
+            f"agent {agent!r}: capabilities={given!r} is not a set of names, such as {{'http'}}."
         )
     return frozenset(_check_name("capability", one) for one in given)
 
 
 def _check_list(agent: str, what: str, given: Any) -> tuple[Any, ...]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
-        raise InvalidInput(
-            f"agent {agent!r}: {what}={given!r} is not a list.", code="invalid-agent"
-        )
+        raise invalid_agent(f"agent {agent!r}: {what}={given!r} is not a list.")
     return tuple(given)
 
 
@@ -401,30 +379,26 @@ def _check_task(agent: Agent, fn: Any, given: str | None) -> str:
     """Check a function and its name, and return the name."""
     where = f"agent {agent.name!r}"
     if isinstance(fn, TaskFunction):
-        raise InvalidInput(f"{where}: {fn.name!r} is a task already.", code="invalid-agent")
+        raise invalid_agent(f"{where}: {fn.name!r} is a task already.")
     _check_function(agent, fn, "task")
     name = _check_name("task", fn.__name__ if given is None else given)
     if name in agent.handlers:
-        raise InvalidInput(f"{where} has a task {name!r} already.", code="invalid-agent", task=name)
+        raise invalid_agent(f"{where} has a task {name!r} already.", task=name)
     return name
 
 
 def _check_function(agent: Agent, fn: Any, what: str) -> None:
     where = f"agent {agent.name!r}"
     if not inspect.isfunction(fn):
-        raise InvalidInput(
-            f"{where}: a {what} must be a function made with def or async def, not {fn!r:.80}.",
-            code="invalid-agent",
+        raise invalid_agent(
+            f"{where}: a {what} must be a function made with def or async def, not {fn!r:.80}."
         )
     if fn.__name__ == "<lambda>":
-        raise InvalidInput(
-            f"{where}: a lambda cannot be a {what}: give it a name with def.", code="invalid-agent"
-        )
+        raise invalid_agent(f"{where}: a lambda cannot be a {what}: give it a name with def.")
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
-        raise InvalidInput(
+        raise invalid_agent(
             f"{where}: {fn.__name__!r} yields, but a {what} returns one result: collect them, or"
-            " report on the way with ctx.progress and ctx.log.",
-            code="invalid-agent",
+            " report on the way with ctx.progress and ctx.log."
         )
 
 
@@ -434,16 +408,11 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
         return ""
     checked = _check_name("role", role)
     if batched:
-        raise InvalidInput(
-            f"task {task!r}: results of a batch cannot be validated.",
-            code="invalid-agent",
-            task=task,
-        )
+        raise invalid_agent(f"task {task!r}: results of a batch cannot be validated.", task=task)
     if checked == agent.role or task == "validate":
-        raise InvalidInput(
+        raise invalid_agent(
             f"agent {agent.name!r}, task {task!r}: an agent cannot validate its own results: "
             "validate_by must be a role that this agent does not have.",
-            code="invalid-agent",
             task=task,
         )
     return checked
@@ -451,16 +420,14 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
 
 def _check_isolation(task: str, given: Any, fn: Callable[..., Any]) -> Isolation:
     if given not in ("none", "process"):
-        raise InvalidInput(
+        raise invalid_agent(
             f"task {task!r}: isolation={given!r} does not exist: use 'none' or 'process'.",
-            code="invalid-agent",
             task=task,
         )
     if given == "process" and "<locals>" in fn.__qualname__:
-        raise InvalidInput(
+        raise invalid_agent(
             f"task {task!r}: isolation='process' needs a function at the top level of its module,"
             " which the fresh process can import.",
-            code="invalid-agent",
             task=task,
         )
     isolation: Isolation = given
@@ -471,10 +438,8 @@ def _check_exceptions(task: str, what: str, given: Any) -> tuple[type[Exception]
     listed = given if isinstance(given, tuple | list | set | frozenset) else (given,)
     for one in listed:
         if not (isinstance(one, type) and issubclass(one, Exception)):
-            raise InvalidInput(
-                f"task {task!r}: {what} takes exception classes, not {one!r:.80}.",
-                code="invalid-agent",
-                task=task,
+            raise invalid_agent(
+                f"task {task!r}: {what} takes exception classes, not {one!r:.80}.", task=task
             )
     return tuple(listed)
 

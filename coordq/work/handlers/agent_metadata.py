@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number, is_whole
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, invalid_agent
 
 WEIGHT_MIN: Final = 0.01
 WEIGHT_MAX: Final = 1000.0
@@ -52,20 +52,16 @@ def make_agent_metadata(
     """Check the metadata of an agent. Raises InvalidInput (invalid-agent)."""
     given = _check_persona(agent, persona)
     if not isinstance(interests, str):
-        raise InvalidInput(
-            f"agent {agent!r}: interests={interests!r:.80} is not text.", code="invalid-agent"
-        )
+        raise invalid_agent(f"agent {agent!r}: interests={interests!r:.80} is not text.")
     if not is_whole(max_concurrency, 0, LOAD_MAX):
-        raise InvalidInput(
+        raise invalid_agent(
             f"agent {agent!r}: max_concurrency={max_concurrency!r}: give a whole number of tasks, "
-            "0 for as many as its workers have slots.",
-            code="invalid-agent",
+            "0 for as many as its workers have slots."
         )
     if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
-        raise InvalidInput(
+        raise invalid_agent(
             f"agent {agent!r}: weight={weight!r}: give a number from {WEIGHT_MIN} to "
-            f"{WEIGHT_MAX:g}; others have 1.",
-            code="invalid-agent",
+            f"{WEIGHT_MAX:g}; others have 1."
         )
     names = _check_stand_ins(agent, stand_ins)
     return AgentMetadata(
@@ -77,33 +73,24 @@ def _check_persona(agent: str, given: Any) -> str | dict[str, Any] | None:
     if given is None or isinstance(given, str):
         return given
     if not (isinstance(given, Mapping) and all(isinstance(key, str) for key in given)):
-        raise InvalidInput(
-            f"agent {agent!r}: a persona is text or a mapping with text as keys.",
-            code="invalid-agent",
-        )
+        raise invalid_agent(f"agent {agent!r}: a persona is text or a mapping with text as keys.")
     try:
         json.dumps(dict(given))
     except (TypeError, ValueError) as error:
-        raise InvalidInput(
-            f"agent {agent!r}: the persona is not JSON: {error}.", code="invalid-agent"
-        ) from error
+        raise invalid_agent(f"agent {agent!r}: the persona is not JSON: {error}.") from error
     return dict(given)
 
 
 def _check_stand_ins(agent: str, given: Any) -> tuple[str, ...]:
     if isinstance(given, str) or not isinstance(given, Collection):
-        raise InvalidInput(
-            f"agent {agent!r}: stand_ins={given!r:.80} is not a list of agents.",
-            code="invalid-agent",
-        )
+        raise invalid_agent(f"agent {agent!r}: stand_ins={given!r:.80} is not a list of agents.")
     try:
         names = tuple(check_name("agent", one) for one in given)
     except InvalidInput as error:
-        raise InvalidInput(f"agent {agent!r}: {error}", code="invalid-agent") from error
+        raise invalid_agent(f"agent {agent!r}: {error}") from error
     if agent in names or len(names) > STAND_INS_MAX:
-        raise InvalidInput(
-            f"agent {agent!r}: stand_ins names up to {STAND_INS_MAX} other agents, not itself.",
-            code="invalid-agent",
+        raise invalid_agent(
+            f"agent {agent!r}: stand_ins names up to {STAND_INS_MAX} other agents, not itself."
         )
     return names
 

@@ -21,7 +21,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from coordq.base.number_validation import is_number, is_whole
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import InvalidOption, invalid_agent
 
 SIZE_MAX: Final = 4096
 DELAY_MAX_S: Final = 60.0
@@ -68,16 +68,14 @@ def check_batch(task: str, given: object, isolation: str) -> Batch | None:
     """Check a handler's batch. Raises InvalidInput (invalid-agent)."""
     if given is None or isinstance(given, Batch):
         if given is not None and isolation != "none":
-            raise InvalidInput(
+            raise invalid_agent(
                 f"task {task!r}: a batch cannot run with isolation='process': its tasks are stopped"
                 " one by one.",
-                code="invalid-agent",
                 task=task,
             )
         return given
-    raise InvalidInput(
+    raise invalid_agent(
         f"task {task!r}: batch={given!r:.80} is not a Batch(size=..., delay=..., bytes=...).",
-        code="invalid-agent",
         task=task,
     )
 
@@ -92,17 +90,15 @@ def entry_hint(task: str, parameter: str, hint: Any, *, required: bool) -> Any:
     elif typing.get_origin(hint) in _LISTS:
         (found,) = typing.get_args(hint)
     else:
-        raise InvalidInput(
+        raise invalid_agent(
             f"task {task!r}: {parameter!r} takes one entry for each task of a batch: annotate it as"
             f" list[...], not {getattr(hint, '__name__', hint)}.",
-            code="invalid-agent",
             task=task,
             parameter=parameter,
         )
     if not required:
-        raise InvalidInput(
+        raise invalid_agent(
             f"task {task!r}: {parameter!r} has a default, which would be that of the whole batch.",
-            code="invalid-agent",
             task=task,
             parameter=parameter,
         )

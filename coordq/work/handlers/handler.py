@@ -96,26 +96,6 @@ class Handler:
     handles_messages: ClassVar[bool] = False
     """Whether it handles messages, not tasks."""
 
-    __slots__ = (
-        "agent",
-        "batch",
-        "bind_json",
-        "dump_result",
-        "fn",
-        "hooks",
-        "is_async",
-        "isolation",
-        "load_result",
-        "name",
-        "no_retry_on",
-        "options",
-        "retry_on",
-        "signature",
-        "source",
-        "timeout_ms",
-        "validate_by",
-    )
-
     def __init__(
         self,
         agent: Agent,

@@ -29,7 +29,7 @@ from types import SimpleNamespace, TracebackType
 from typing import Annotated, Any, Final, Literal
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.errors import InvalidInput
+from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 
 Scope = Literal["task", "worker"]
@@ -54,19 +54,13 @@ def Depends(provider: Callable[..., Any], *, scope: Scope = "task") -> Any:  # n
     (invalid-agent) when the provider cannot be called or the scope does not exist.
     """
     if not callable(provider):
-        raise InvalidInput(
-            f"Depends({provider!r}): a provider must be something to call.", code="invalid-agent"
-        )
+        raise invalid_agent(f"Depends({provider!r}): a provider must be something to call.")
     try:
         hash(provider)
     except TypeError as error:
-        raise InvalidInput(
-            f"Depends({provider!r}): a provider must be hashable.", code="invalid-agent"
-        ) from error
+        raise invalid_agent(f"Depends({provider!r}): a provider must be hashable.") from error
     if scope not in ("task", "worker"):
-        raise InvalidInput(
-            f"Depends(scope={scope!r}): use 'task' or 'worker'.", code="invalid-agent"
-        )
+        raise invalid_agent(f"Depends(scope={scope!r}): use 'task' or 'worker'.")
     return Dependency(provider, scope)
 
 
@@ -107,8 +101,8 @@ def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any])
     except NameError as error:
         raise HintMissing(str(error)) from error
     except Exception as error:
-        raise InvalidInput(
-            f"{function_name(owner)}: {hint!r} is not a type hint: {error}", code="invalid-agent"
+        raise invalid_agent(
+            f"{function_name(owner)}: {hint!r} is not a type hint: {error}"
         ) from error
 
 
@@ -125,10 +119,9 @@ def find_dependency(hint: Any, default: Any) -> Dependency | None:
     parts = hint.__metadata__ if typing.get_origin(hint) is Annotated else ()
     found = next((part for part in parts if isinstance(part, Dependency)), None)
     if found is None and default is INJECTED:
-        raise InvalidInput(
+        raise invalid_agent(
             f"a parameter of type {function_name(hint)} has the default INJECTED, but no provider:"
-            " write its type as Annotated[..., Depends(provider)].",
-            code="invalid-agent",
+            " write its type as Annotated[..., Depends(provider)]."
         )
     return found
 
@@ -201,7 +194,7 @@ class _Planner:
     def _push(self, provider: Callable[..., Any]) -> None:
         if provider in self._path or len(self._path) >= _DEPTH_MAX:
             cycle = " -> ".join(function_name(fn) for fn in [*self._path, provider])
-            raise InvalidInput(f"dependencies form a cycle: {cycle}.", code="invalid-agent")
+            raise invalid_agent(f"dependencies form a cycle: {cycle}.")
         self._path.append(provider)
 
     def _make_step(self, dependency: Dependency) -> DependencyStep:
@@ -216,10 +209,9 @@ class _Planner:
             elif is_context(name, hint):
                 ctx = self._context_parameter(dependency, name)
             elif default is inspect.Parameter.empty:
-                raise InvalidInput(
+                raise invalid_agent(
                     f"the provider {function_name(provider)} has a parameter {name!r} that nothing"
-                    " provides: give it a default or a Depends(...).",
-                    code="invalid-agent",
+                    " provides: give it a default or a Depends(...)."
                 )
         opener, enters, asynchronous = _opener(provider)
         return DependencyStep(provider, opener, enters, asynchronous, scope, tuple(takes), ctx)
@@ -227,20 +219,18 @@ class _Planner:
     @staticmethod
     def _check_scope(outer: Dependency, inner: Dependency) -> None:
         if outer.scope == "worker" and inner.scope == "task":
-            raise InvalidInput(
+            raise invalid_agent(
                 f"{function_name(outer.provider)} lives as long as the worker, but depends on"
                 f" {function_name(inner.provider)}, which lives for one task: "
-                "give both scope='worker'.",
-                code="invalid-agent",
+                "give both scope='worker'."
             )
 
     @staticmethod
     def _context_parameter(dependency: Dependency, name: str) -> str:
         if dependency.scope == "worker":
-            raise InvalidInput(
+            raise invalid_agent(
                 f"{function_name(dependency.provider)} lives as long as the worker, so "
-                f"it cannot have the context of one task ({name}).",
-                code="invalid-agent",
+                f"it cannot have the context of one task ({name})."
             )
         return name
 
@@ -259,10 +249,9 @@ def _parameters(
             continue
         if parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise InvalidInput(
+                raise invalid_agent(
                     f"the provider {function_name(provider)} has the positional-only parameter"
-                    f" {parameter.name!r}: remove the '/'.",
-                    code="invalid-agent",
+                    f" {parameter.name!r}: remove the '/'."
                 )
             continue
         found.append((parameter.name, _hint(parameter, provider, names), parameter.default))

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
-from coordq.errors import InvalidArguments, InvalidInput, is_error
+from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_error
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.topics import check_pattern
 from coordq.work.tasks.options import DEFAULTS, to_seconds
@@ -41,20 +41,6 @@ class Listener(Handler):
     """A function of an agent that is called for messages. Made by `Agent.on`."""
 
     handles_messages = True
-
-    __slots__ = (
-        "_takes_body",
-        "_takes_nothing",
-        "concurrency",
-        "explicit_settings",
-        "fanout",
-        "group",
-        "kind",
-        "max_deliveries",
-        "ordered",
-        "patterns",
-        "visibility_s",
-    )
 
     def __init__(
         self,
@@ -162,14 +148,11 @@ class Listener(Handler):
 def make_listener(agent: Agent, fn: Any, given: Mapping[str, Any]) -> Listener:
     """Make and check a listener. Raises InvalidInput (invalid-agent)."""
     try:
-        made = Listener(agent, fn, **given)
+        return Listener(agent, fn, **given)
     except InvalidInput as error:
         if is_error(error, "invalid-agent"):
             raise
-        raise InvalidInput(
-            f"agent {agent.name!r}, listener {fn.__name__!r}: {error}", code="invalid-agent"
-        ) from error
-    return made
+        raise invalid_agent(f"agent {agent.name!r}, listener {fn.__name__!r}: {error}") from error
 
 
 def _check_patterns(given: Any) -> tuple[str, ...]:

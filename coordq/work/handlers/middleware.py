@@ -34,7 +34,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from coordq.base.wording import closest
-from coordq.errors import InvalidInput
+from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
 
@@ -198,23 +198,18 @@ def _overrides(middleware: list[Any], name: str) -> tuple[Hook, ...]:
 def _check_middleware(one: object) -> None:
     """Raise InvalidInput for what is not middleware, or has a method that no one would call."""
     if isinstance(one, type) or not isinstance(one, Middleware):
-        raise InvalidInput(
-            f"middleware {one!r} is not an instance of a subclass of coordq.Middleware.",
-            code="invalid-agent",
+        raise invalid_agent(
+            f"middleware {one!r} is not an instance of a subclass of coordq.Middleware."
         )
     for name in _ENQUEUE_HOOKS:
         if inspect.iscoroutinefunction(getattr(one, name)):
-            raise InvalidInput(
-                f"{type(one).__name__}.{name} is async, but sync producers call it too: use def.",
-                code="invalid-agent",
+            raise invalid_agent(
+                f"{type(one).__name__}.{name} is async, but sync producers call it too: use def."
             )
     for name in dir(type(one)):
         meant = closest(name, HOOKS, cutoff=0.85)
         if meant and name not in HOOKS and callable(getattr(one, name)):
-            raise InvalidInput(
-                f"{type(one).__name__}.{name} is not a hook: did you mean {meant}?",
-                code="invalid-agent",
-            )
+            raise invalid_agent(f"{type(one).__name__}.{name} is not a hook: did you mean {meant}?")
 
 
 def _name_of(hook: Hook) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData
+from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData, invalid_agent
 from coordq.work.handlers.injection import (
     Dependency,
     DependencyPlan,
@@ -103,7 +103,7 @@ def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
         why = f"{name!r} has a pydantic Field as its default: write Annotated[..., Field(...)]"
     else:
         return
-    raise InvalidInput(f"task {task!r}: {why}.", code="invalid-agent", task=task, parameter=name)
+    raise invalid_agent(f"task {task!r}: {why}.", task=task, parameter=name)
 
 
 class Signature:
@@ -113,25 +113,6 @@ class Signature:
     further down are resolved on first use, too. Raises InvalidInput (invalid-agent) at definition
     for parameters that cannot be sent, and for dependencies that cannot be provided.
     """
-
-    __slots__ = (
-        "_always",
-        "_arguments",
-        "_names",
-        "_partial",
-        "_positional",
-        "_resolved",
-        "_result",
-        "batched",
-        "dependency_plan",
-        "extra",
-        "ignores_extra",
-        "parameters",
-        "required",
-        "returns",
-        "shape",
-        "task",
-    )
 
     def __init__(
         self,
@@ -178,10 +159,8 @@ class Signature:
         try:
             self._resolve(self._names)
         except HintMissing as error:
-            raise InvalidInput(
-                f"task {self.task!r}: a type hint cannot be found: {error}.",
-                code="invalid-agent",
-                task=self.task,
+            raise invalid_agent(
+                f"task {self.task!r}: a type hint cannot be found: {error}.", task=self.task
             ) from error
         self._names = {}
 
@@ -224,10 +203,8 @@ class Signature:
         from coordq.work.handlers.batch import entry_hint, result_entry_hint
 
         if not self.parameters or self.extra is not _EMPTY:
-            raise InvalidInput(
-                f"task {self.task!r}: a batch needs parameters, each with a name.",
-                code="invalid-agent",
-                task=self.task,
+            raise invalid_agent(
+                f"task {self.task!r}: a batch needs parameters, each with a name.", task=self.task
             )
         self.parameters = {
             name: entry_hint(self.task, name, hint, required=name in self.required)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
@@ -21,7 +21,11 @@ from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks.options import NAMES
 
 if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.client import AsyncClient
     from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks._sync.api import TaskHandle
+    from coordq.work.tasks.api import AsyncTaskHandle
     from coordq.work.tasks.model import Task
 
 P = ParamSpec("P")
@@ -38,61 +42,7 @@ _INSTEAD_OF_CELERY: Final = {
 }
 
 
-# What is used of a client and its handles; this package may not import `client`.
-
-
-class _Raw(Protocol):
-    @property
-    def id(self) -> str: ...
-    @property
-    def created(self) -> bool: ...
-
-
-class RawHandle(_Raw, Protocol):
-    """A task that a sync client has enqueued."""
-
-    def result(self, timeout: float | None = None) -> Any: ...
-    def get(self) -> Any: ...
-    def follow(self, timeout: float | None = None) -> Iterator[Task]: ...
-    def cancel(self, reason: str = ...) -> Any: ...
-
-
-class RawAsyncHandle(_Raw, Protocol):
-    """A task that an async client has enqueued."""
-
-    async def result(self, timeout: float | None = None) -> Any: ...
-    async def get(self) -> Any: ...
-    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]: ...
-    async def cancel(self, reason: str = ...) -> Any: ...
-
-
-class _SyncTasksAPI(Protocol):
-    def enqueue(
-        self, name: str, args: Mapping[str, Any] | None = None, /, **options: Any
-    ) -> RawHandle: ...
-
-
-class _AsyncTasksAPI(Protocol):
-    def enqueue(
-        self, name: str, args: Mapping[str, Any] | None = None, /, **options: Any
-    ) -> Awaitable[RawAsyncHandle]: ...
-
-
-class SyncClientProtocol(Protocol):
-    """A client whose calls block: coordq.Client."""
-
-    @property
-    def tasks(self) -> _SyncTasksAPI: ...
-
-
-class AsyncClientProtocol(Protocol):
-    """A client whose calls are awaited: coordq.AsyncClient."""
-
-    @property
-    def tasks(self) -> _AsyncTasksAPI: ...
-
-
-H = TypeVar("H", bound=_Raw)
+H = TypeVar("H", bound="TaskHandle[Any] | AsyncTaskHandle[Any]")
 
 
 class _Typed(Generic[H]):
@@ -118,7 +68,7 @@ class _Typed(Generic[H]):
         return f"<{type(self).__name__} {self._handler.name} {self.id}>"
 
 
-class TypedHandle(_Typed[RawHandle], Generic[R]):
+class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
     """A task that was enqueued, with a typed result."""
 
     __slots__ = ()
@@ -145,7 +95,7 @@ class TypedHandle(_Typed[RawHandle], Generic[R]):
         return self._raw.cancel(reason)
 
 
-class AsyncTypedHandle(_Typed[RawAsyncHandle], Generic[R]):
+class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
     """A task that was enqueued, with a typed result to await."""
 
     __slots__ = ()
@@ -223,12 +173,10 @@ class TaskFunction(Generic[P, R]):
         return self.name, self.handler.signature.bind((), given), dict(self._options)
 
     @overload
-    def enqueue(
-        self, client: SyncClientProtocol, /, *args: P.args, **kwargs: P.kwargs
-    ) -> TypedHandle[R]: ...
+    def enqueue(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> TypedHandle[R]: ...
     @overload
     def enqueue(
-        self, client: AsyncClientProtocol, /, *args: P.args, **kwargs: P.kwargs
+        self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[AsyncTypedHandle[R]]: ...
     def enqueue(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Enqueue a call with these arguments.
@@ -250,11 +198,9 @@ class TaskFunction(Generic[P, R]):
         return handle
 
     @overload
-    def run(self, client: SyncClientProtocol, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def run(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def run(
-        self, client: AsyncClientProtocol, /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[R]: ...
+    def run(self, client: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
     def run(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Enqueue a call and wait for its result, without a timeout.
 
@@ -263,13 +209,12 @@ class TaskFunction(Generic[P, R]):
         tasks_api = self._tasks_api(client)
         task = self._make_task(args, kwargs)
         result = tasks_api.run(task.name, task.arguments, **task.options)
-        return self._load_async(result) if inspect.isawaitable(result) else self._load(result)
+        if inspect.isawaitable(result):
+            return self._load_async(result)
+        return self.handler.load_result(result)
 
     async def _load_async(self, result: Awaitable[Any]) -> Any:
-        return self._load(await result)
-
-    def _load(self, result: Any) -> Any:
-        return self.handler.load_result(result)
+        return self.handler.load_result(await result)
 
     def _tasks_api(self, client: Any) -> Any:
         tasks_api = getattr(client, "tasks", None)

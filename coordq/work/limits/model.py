@@ -237,9 +237,9 @@ def make_limit(name: object, **given: Any) -> Limit:
             given[field] = read_rate(field, given[field])
     slot = encode_limit_name(name)
     if slot.partition(":")[0] == UNIQUE_KEY_LIMIT:
-        raise InvalidInput(
+        raise _invalid(
+            "name",
             f"The name {name!r} is reserved, since coordq's own limit has it: use another one.",
-            code="invalid-limit",
         )
     return Limit(slot, **given)
 
@@ -250,9 +250,8 @@ def encode_limit_name(text: object) -> str:
     Raises InvalidInput (invalid-limit, invalid-name).
     """
     if not isinstance(text, str):
-        raise InvalidInput(
-            f"{text!r} is not the name of a limit: use text, `name` or `name:key`.",
-            code="invalid-limit",
+        raise _invalid(
+            "name", f"{text!r} is not the name of a limit: use text, `name` or `name:key`."
         )
     name, colon, key = text.partition(":")
     check_name("limit", name)
@@ -261,14 +260,12 @@ def encode_limit_name(text: object) -> str:
     try:
         spelled = quote(key, safe=":.-_~@+=/")
     except UnicodeEncodeError as error:
-        raise InvalidInput(
-            f"The key of limit {name!r} is not Unicode: {key!r}.", code="invalid-limit"
-        ) from error
+        raise _invalid("name", f"The key of limit {name!r} is not Unicode: {key!r}.") from error
     if not 1 <= len(spelled) <= KEY_MAX:
-        raise InvalidInput(
+        raise _invalid(
+            "name",
             f"The key of limit {name!r} has {len(spelled)} characters as it is stored: "
             f"use 1 to {KEY_MAX}.",
-            code="invalid-limit",
         )
     return f"{name}:{spelled}"
 
@@ -279,21 +276,18 @@ def check_limits(limits: object, cost: object) -> None:
     Raises InvalidInput (invalid-limit, invalid-name).
     """
     if isinstance(limits, str) or not isinstance(limits, tuple | list):
-        raise InvalidInput(
-            f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).',
-            code="invalid-limit",
+        raise _invalid(
+            "limits", f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).'
         )
     for limit in limits:
         name = encode_limit_name(limit).partition(":")[0]
         if name in (implicit := (*IMPLICIT_LIMITS, UNIQUE_KEY_LIMIT)):
-            raise InvalidInput(
+            raise _invalid(
+                "limits",
                 f"limits={limit!r}: tasks count against {', '.join(implicit)} without naming them.",
-                code="invalid-limit",
             )
     if len(limits) > LIMITS_MAX or len(set(limits)) < len(limits):
-        raise InvalidInput(
-            f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.", code="invalid-limit"
-        )
+        raise _invalid("limits", f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.")
     check_units("cost", cost)
 
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import parse_duration
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
 
 if TYPE_CHECKING:
@@ -63,9 +63,8 @@ class DeclaredSchedule:
         try:
             schedule = build_schedule(self.name, self._task, self._args, self._options)
         except InvalidInput as error:
-            raise InvalidInput(
+            raise invalid_agent(
                 f'schedule {self.name!r}: {error} Give arguments as schedule={{"args": ...}}.',
-                code="invalid-agent",
                 task=self._task.name,
             ) from error
         return replace(schedule, declared_by=self._task.handler.agent.name)
@@ -88,9 +87,7 @@ def declared_schedules(agents: Iterable[Agent]) -> dict[str, str]:
     for agent in agents:
         for name, declared in agent.schedules.items():
             if name in found:
-                raise InvalidInput(
-                    f"agent {agent.name!r}: {_declared_twice(name)}", code="invalid-agent"
-                )
+                raise invalid_agent(f"agent {agent.name!r}: {_declared_twice(name)}")
             found[name] = declared.build().to_text()
     return found
 

@@ -123,12 +123,9 @@ def make_schedule(
     """
     check_name("schedule", name)
     if (every is None) == (cron is None):
-        raise InvalidInput(
-            "Use either every= or cron= to say when."
-            if every is None
-            else "every= and cron= exclude each other: use one.",
-            code="invalid-schedule",
-            field="every",
+        why = "Use either every= or cron= to say when."
+        raise _invalid(
+            "every", why if every is None else "every= and cron= exclude each other: use one."
         )
     if not isinstance(tz, str) or not tz:
         raise _invalid("tz", f"tz={tz!r}: use a name such as 'Europe/Berlin'.")

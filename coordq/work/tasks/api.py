@@ -15,6 +15,7 @@ from uuid import uuid4
 from coordq.base import features
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.ids import new_id, shard_of
+from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
@@ -250,9 +251,8 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Raises TaskNotFound.
         """
-        knows_rq = features.is_present(features.PARTS["explain_task_or_job"])
         explain = features.load_operation_async(
-            "explain_task_or_job" if knows_rq else "explain_task"
+            "explain_task_or_job" if features.is_installed("rq") else "explain_task"
         )
         sentence: str = await explain(self._engine, task_id)
         return sentence
@@ -308,7 +308,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        reason = arguments.reason(reason)
+        reason = check_is_text("reason", reason)
         first = await self._engine.run(cancel_first_page(task_id, reason=reason))
         cancellation, more = first
         for _ in range(CANCEL_PAGES_MAX if more else 0):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from coordq.base.names import check_name
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.base.names import check_choice, check_name, invalid_name
+from coordq.errors import InvalidOption
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
 
@@ -19,27 +19,12 @@ def timeout(option: str, value: object) -> float | None:
 
     Raises InvalidOption (invalid-time).
     """
-    if value is None:
-        return None
-    try:
-        return to_seconds(option, value)
-    except OverflowError as error:
-        raise InvalidOption(
-            f"{option} is more than ten years.", code="invalid-time", option=option
-        ) from error
+    return None if value is None else to_seconds(option, value)
 
 
 def state(value: object) -> TaskState | None:
     """Returns the state called `value`; None: any. Raises InvalidOption."""
-    if value is None:
-        return None
-    try:
-        return TaskState(value)  # type: ignore[arg-type]  # it says so itself
-    except ValueError as error:
-        names = ", ".join(TaskState)
-        raise InvalidOption(
-            f"state={value!r} does not exist: use one of {names}.", option="state"
-        ) from error
+    return None if value is None else TaskState(check_choice("state", value, list(TaskState)))
 
 
 def wanted(kind: str, name: object) -> str:
@@ -59,26 +44,14 @@ def position(after: object) -> str:
     return text
 
 
-def reason(text: object) -> str:
-    """Returns the reason for a cancellation. Raises InvalidOption."""
-    if not isinstance(text, str):
-        raise InvalidOption(f"reason={text!r} is not text.", option="reason")
-    return text
-
-
 def claimant(name: object) -> str:
     """Returns the name of who claims a task, or of a consumer.
 
     Raises InvalidInput (invalid-name).
     """
     if not isinstance(name, str) or _CLAIMANT.match(name) is None:
-        raise InvalidInput(
-            f"claimant name {name!r:.60} is not allowed: use 1 to 200 of letters, digits, '_', "
-            "'.', ':', '/' and '-', starting with a letter, digit or '_'.",
-            code="invalid-name",
-            kind="claimant",
-            name=name,
-        )
+        rule = "use 1 to 200 of letters, digits, '_', '.', ':', '/' and '-'"
+        raise invalid_name("claimant", name, f"{rule}, starting with a letter, digit or '_'")
     return name
 
 

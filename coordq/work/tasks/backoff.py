@@ -23,6 +23,7 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import Final, Literal
 
+from coordq.base.names import check_choice
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
@@ -46,12 +47,9 @@ _JITTER_OF: Final[dict[str, Jitter]] = {"f": "full", "e": "equal", "n": "none"}
 def _seconds(name: str, value: object) -> float:
     """Convert to seconds, rounded to milliseconds as in the record."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
-    if not is_number(number):
-        raise InvalidOption(f"backoff {name}={value!r} is not a number of seconds.", option=name)
-    if not 0 <= number <= DELAY_MAX_S:
+    if not is_number(number, 0, DELAY_MAX_S):
         raise InvalidOption(
-            f"backoff {name}={value!r} must lie between 0 and {DELAY_MAX_S:.0f} seconds.",
-            option=name,
+            f"backoff {name}={value!r}: give 0 to {DELAY_MAX_S:.0f} seconds.", option=name
         )
     return round(number * 1000) / 1000
 
@@ -81,7 +79,8 @@ class Backoff:
             object.__setattr__(self, name, _seconds(name, getattr(self, name)))
         delays = tuple(_seconds("delays", delay) for delay in self.delays)
         object.__setattr__(self, "delays", delays)
-        self._check_choices()
+        check_choice("kind", self.kind, _USES)
+        check_choice("jitter", self.jitter, _JITTERS)
         self._check_factor()
         self._check_delays()
         self._reset_unused()
@@ -94,25 +93,12 @@ class Backoff:
         for name, value in unused.items():
             object.__setattr__(self, name, value)
 
-    def _check_choices(self) -> None:
-        if self.kind not in _USES:
-            raise InvalidOption(f"backoff kind {self.kind!r} does not exist.", option="kind")
-        if self.jitter not in _JITTERS:
-            raise InvalidOption(
-                f"backoff jitter {self.jitter!r} does not exist: use full, equal or none.",
-                option="jitter",
-            )
-
     def _check_factor(self) -> None:
-        number = self.factor
-        if not is_number(number):
-            raise InvalidOption(f"backoff factor={number!r} is not a number.", option="factor")
-        if not 1 <= number <= FACTOR_MAX:
+        if not is_number(self.factor, 1, FACTOR_MAX):
             raise InvalidOption(
-                f"backoff factor={number!r} must lie between 1 and {FACTOR_MAX:.0f}.",
-                option="factor",
+                f"backoff factor={self.factor!r}: give 1 to {FACTOR_MAX:.0f}.", option="factor"
             )
-        object.__setattr__(self, "factor", float(number))
+        object.__setattr__(self, "factor", float(self.factor))
 
     def _check_delays(self) -> None:
         if self.kind == "steps" and not 1 <= len(self.delays) <= STEPS_MAX:
@@ -150,9 +136,6 @@ class Backoff:
             return self.delays[min(failures, len(self.delays) - 1)]
         if self.kind == "fixed":
             return self.base
-        return self._exponential_ceiling(failures)
-
-    def _exponential_ceiling(self, failures: int) -> float:
         try:
             return min(self.base * self.factor**failures, self.max)
         except OverflowError:

@@ -21,13 +21,9 @@ WAIT_MAX_S: Final = 366 * 86_400.0
 def _to_seconds(name: str, value: object) -> float:
     """Convert to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
-    if not is_number(number):
+    if not is_number(number, 0, WAIT_MAX_S):
         raise InvalidOption(
-            f"{name}({value!r}): expected a number of seconds.", code="invalid-time", value=value
-        )
-    if not 0 <= number <= WAIT_MAX_S:
-        raise InvalidOption(
-            f"{name}({value!r}): must lie between 0 and {WAIT_MAX_S:.0f} seconds.",
+            f"{name}({value!r}): give a number of seconds from 0 to {WAIT_MAX_S:.0f}.",
             code="invalid-time",
             value=value,
         )

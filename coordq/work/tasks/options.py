@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.ids import is_id
-from coordq.base.names import check_name
-from coordq.base.number_validation import is_number, is_whole
+from coordq.base.names import check_choice, check_name
+from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
 from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_spec
 
@@ -150,42 +150,32 @@ def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise InvalidOption(
-            f"{option}={value!r}: give seconds or a timedelta, not {type(value).__name__}.",
-            code="invalid-time",
-            option=option,
+        raise invalid_time(
+            option, f"{option}={value!r}: give seconds or a timedelta, not {type(value).__name__}."
         )
     if abs(value) > 10**18:
         value = math.inf if value > 0 else -math.inf
     if math.isnan(value) or value < 0 or (value == 0 and not zero):
-        raise InvalidOption(
-            f"{option}={value!r}: a time must not be negative.", code="invalid-time", option=option
-        )
+        raise invalid_time(option, f"{option}={value!r}: a time must not be negative.")
     if value > DURATION_MAX_S:
-        raise InvalidOption(
-            f"{option}={value!r} is more than ten years: the unit is seconds.",
-            code="invalid-time",
-            option=option,
+        raise invalid_time(
+            option, f"{option}={value!r} is more than ten years: the unit is seconds."
         )
     return float(value)
 
 
 def _check(options: TaskOptions) -> None:
     check_name("queue", options.queue)
-    _check_choice("priority", options.priority, PRIORITIES)
-    _check_choice("on_full", options.on_full, ON_FULL)
-    _check_choice("on_duplicate", options.on_duplicate, ON_DUPLICATE)
-    _check_choice("durability", options.durability, DURABILITY)
+    check_choice("priority", options.priority, PRIORITIES)
+    check_choice("on_full", options.on_full, ON_FULL)
+    check_choice("on_duplicate", options.on_duplicate, ON_DUPLICATE)
+    check_choice("durability", options.durability, DURABILITY)
     if not isinstance(options.force, bool):
         raise InvalidOption(f"force={options.force!r}: use True or False.", option="force")
     _check_times(options)
     _check_routing(options)
-    attempts = 1 if options.max_attempts is None else options.max_attempts
-    if not is_whole(attempts, 1, ATTEMPTS_MAX):
-        raise InvalidOption(
-            f"max_attempts={attempts!r}: use a whole number from 1 to {ATTEMPTS_MAX}.",
-            option="max_attempts",
-        )
+    if options.max_attempts is not None:
+        whole("max_attempts", options.max_attempts, 1, ATTEMPTS_MAX)
     backoff: object = options.backoff
     if isinstance(backoff, str) or not (backoff is None or hasattr(backoff, "encode")):
         raise InvalidOption(f"backoff={backoff!r}: give a coordq.Backoff.", option="backoff")
@@ -194,11 +184,6 @@ def _check(options: TaskOptions) -> None:
     _check_headers(options.headers)
     if options.limits != () or options.cost != 1 or options.cost is True:
         check_limits(options.limits, options.cost)
-
-
-def _check_choice(option: str, value: object, allowed: Collection[str]) -> None:
-    if value not in allowed:
-        raise InvalidOption(f"{option}={value!r}: use one of {', '.join(allowed)}.", option=option)
 
 
 def _check_times(options: TaskOptions) -> None:
@@ -284,18 +269,12 @@ def to_unix_ms(at: object) -> int:
     """Convert a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
     if isinstance(at, datetime):
         if at.tzinfo is None:
-            raise InvalidOption(
-                f"at={at!r} has no time zone: use datetime.now(timezone.utc) or astimezone().",
-                code="invalid-time",
-                option="at",
+            raise invalid_time(
+                "at", f"at={at!r} has no time zone: use datetime.now(timezone.utc) or astimezone()."
             )
         at = at.timestamp()
     if not is_number(at, 0, 2**33):
-        raise InvalidOption(
-            f"at={at!r}: give an aware datetime or seconds since 1970.",
-            code="invalid-time",
-            option="at",
-        )
+        raise invalid_time("at", f"at={at!r}: give an aware datetime or seconds since 1970.")
     return int(at * 1000)
 
 

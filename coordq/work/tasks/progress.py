@@ -78,8 +78,10 @@ def make_progress(
     if isinstance(remaining, timedelta):
         remaining = remaining.total_seconds()
     for name, number in (("done", done), ("total", total), ("remaining", remaining)):
-        if number is not None or name == "done":
-            _check_number(name, number)
+        if (number is not None or name == "done") and not _is_number(number):
+            raise InvalidInput(
+                f"progress {name}={number!r} is not a finite number.", parameter=name
+            )
     if remaining is not None and remaining < 0:
         raise InvalidInput(f"progress remaining={remaining!r} is negative.", parameter="remaining")
     if not isinstance(unit, str):
@@ -125,8 +127,3 @@ def parse_progress(text: bytes | None) -> Progress | None:
 
 def _is_number(value: object) -> bool:
     return is_number(value) and math.isfinite(value)
-
-
-def _check_number(name: str, value: object) -> None:
-    if not _is_number(value):
-        raise InvalidInput(f"progress {name}={value!r} is not a finite number.", parameter=name)

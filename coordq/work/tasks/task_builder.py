@@ -56,16 +56,10 @@ class TaskBuilder:
             raise InvalidArguments(
                 f"enqueue_many takes a collection of (name, args), not {items!r:.80}."
             ) from error
-        return [self._build_item(item, options) for item in listed]
-
-    def _build_item(self, item: Item, options: dict[str, Any]) -> TaskRequest:
-        match item:
-            case (name, args):
-                return self.build(name, args, options)
-            case (name, args, Mapping() as options_of_item):
-                return self.build(name, args, {**options, **_check_options(options_of_item)})
-            case _:
-                raise _invalid_item(item)
+        return [
+            self.build(name, args, {**options, **own} if own else options)
+            for name, args, own in map(split_item, listed)
+        ]
 
 
 def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
@@ -75,11 +69,7 @@ def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
             return name, args, {}
         case (name, args, Mapping() as options_of_item):
             return name, args, _check_options(options_of_item)
-    raise _invalid_item(item)
-
-
-def _invalid_item(item: object) -> InvalidArguments:
-    return InvalidArguments(
+    raise InvalidArguments(
         f"enqueue_many takes (name, args) or (name, args, options), not {item!r:.80}."
     )
 

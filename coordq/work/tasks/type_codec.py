@@ -20,7 +20,7 @@ from types import NoneType, UnionType
 from typing import Any, Final
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
-from coordq.errors import InvalidInput, PayloadTooLarge
+from coordq.errors import InvalidInput, PayloadTooLarge, invalid_agent
 from coordq.work.tasks.payload import DEPTH_MAX
 from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 
@@ -363,9 +363,8 @@ def _typed_arguments(
         return shape, TypeAdapter(shape)
     except Exception as error:
         culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
-        raise InvalidInput(
+        raise invalid_agent(
             f"task {task!r}: the hint of {culprit!r} cannot be used: {first_line(error)}",
-            code="invalid-agent",
             task=task,
             parameter=culprit,
         ) from error
@@ -413,10 +412,8 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
         # Inside a list, because pydantic takes no config for a bare model or dataclass.
         adapter: TypeAdapter[list[Any]] = TypeAdapter(list[hint], config=CONFIG)  # type: ignore[arg-type]
     except Exception as error:
-        raise InvalidInput(
-            f"task {task!r}: the hint of its result cannot be used: {first_line(error)}",
-            code="invalid-agent",
-            task=task,
+        raise invalid_agent(
+            f"task {task!r}: the hint of its result cannot be used: {first_line(error)}", task=task
         ) from error
     return _typed_result(adapter)
 

@@ -117,7 +117,7 @@ async def test_a_leader_without_replies_ends_before_the_next_begins(
         new = await bob.campaign()
         assert not old.is_valid
         a.passes_replies.set()
-        assert await ann.wait_until_lost()
+        await ann.wait_until_lost()
         await ann.resign()
 
         assert new.epoch > old.epoch

@@ -20,7 +20,7 @@ from tests.raising import raises_code
         ({"faults": 0}, "invalid-option", "faults=0"),
         ({"faults": True}, "invalid-option", "faults=True"),
         ({"faults": 1.5}, "invalid-option", "faults=1.5"),
-        ({"agree": "most"}, "invalid-option", "use 'equal' or 'judge'"),
+        ({"agree": "most"}, "invalid-option", "use one of equal, judge"),
         ({"group": "a/*"}, "invalid-name", "a/*"),
         ({"timeout": 0}, "invalid-time", "seconds from 0.01"),
         ({"timeout": "2d"}, "invalid-time", "to 86400"),

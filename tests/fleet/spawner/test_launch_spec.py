@@ -95,8 +95,8 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
     ) == (0, 8, 2)
     assert (
         mail.restart_policy.max_restarts,
-        mail.restart_policy.window_s,
-        mail.restart_policy.initial_delay_s,
+        mail.restart_policy.window,
+        mail.restart_policy.initial_delay,
     ) == (3, 60, 0.1)
 
 

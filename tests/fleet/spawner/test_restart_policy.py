@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.fleet.spawner.launch_spec import JITTER, RestartPolicy
+from coordq.fleet.spawner.fleet_file import JITTER, RestartConfig
 
-POLICY = RestartPolicy(max_restarts=4, window_s=60, initial_delay_s=0.5, max_delay_s=3)
+POLICY = RestartConfig(max_restarts=4, window=60, initial_delay=0.5, max_delay=3)
 
 
-def delays(policy: RestartPolicy, *, chance: float = 0) -> list[float | None]:
+def delays(policy: RestartConfig, *, chance: float = 0) -> list[float | None]:
     """The delays after crashes that all happen in the same second."""
     crashes: list[float] = []
     found = []
@@ -41,7 +41,7 @@ def test_old_crashes_are_forgotten() -> None:
 
 def test_without_restarts_a_crash_is_final() -> None:
     """Somebody may want to look at the first one."""
-    assert RestartPolicy(max_restarts=0).wait_s([1.0], now=1, chance=0) is None
+    assert RestartConfig(max_restarts=0).wait_s([1.0], now=1, chance=0) is None
 
 
 @given(
@@ -55,7 +55,7 @@ def test_a_delay_is_within_its_bounds(crashes: list[float], now: float, chance: 
     wait_s = POLICY.wait_s(past, now=now, chance=chance)
 
     assert (wait_s is None) == (len(POLICY.recent(past, now=now)) > POLICY.max_restarts)
-    assert wait_s is None or 0 <= wait_s <= POLICY.max_delay_s
+    assert wait_s is None or 0 <= wait_s <= POLICY.max_delay
 
 
 @pytest.mark.parametrize("count", range(1, 6))

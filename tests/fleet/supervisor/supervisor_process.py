@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,7 @@ class SupervisorProcess(ProcessTree):
         self.settings = SupervisorSettings(url=url, namespace=namespace, **settings)
 
     def command(self) -> list[str]:
-        return [sys.executable, "-c", _RUN, json.dumps(self.settings.to_dict())]
+        return [sys.executable, "-c", _RUN, json.dumps(asdict(self.settings))]
 
     @property
     def name(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from coordq import Client
+from coordq.base.ids import new_id
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
@@ -278,7 +279,7 @@ def test_interrupted_retry_of_a_flow(
     """The client that retried it has ended, and nobody else completes the retry."""
     made = flows.start(*(step(f"n{n}") for n in range(3)))
     flows.end("n0", "n1", "n2", how="failed")
-    assert shard.run(calls.retry(made.id, retry_id=calls.new_retry_id(), limit=1)).more
+    assert shard.run(calls.retry(made.id, retry_id=new_id(), limit=1)).more
     make_idle(shard, made)
 
     detect(shard, redis_url, detector)

@@ -127,7 +127,7 @@ class FlowClient:
 
     def retry(self, flow: FlowPlan, limit: int = 500) -> calls.PageResult:
         """Retry the steps that did not succeed."""
-        call = calls.retry(flow.id, retry_id=calls.new_retry_id(), limit=limit)
+        call = calls.retry(flow.id, retry_id=new_id(), limit=limit)
         page: calls.PageResult = self.shard.run(call)
         while page.more:
             page = self.shard.run(call)

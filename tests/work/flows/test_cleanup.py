@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.errors import Conflict, FlowNotFound, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.flows import calls
@@ -75,7 +76,7 @@ def test_a_large_flow_is_deleted_page_by_page(shard: ShardClient, flows: FlowCli
 
     assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
     with pytest.raises(Conflict):
-        shard.run(calls.retry(submitted.id, retry_id=calls.new_retry_id()))
+        shard.run(calls.retry(submitted.id, retry_id=new_id()))
     assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
     assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=1, flows=1, due_in_ms=None)
     assert remaining_keys(shard, submitted) == []
@@ -112,7 +113,7 @@ def test_a_running_flow_is_not_deleted(shard: ShardClient, flows: FlowClient) ->
 def test_a_retried_flow_is_kept(shard: ShardClient, flows: FlowClient) -> None:
     """Its ttl starts again at its new end."""
     submitted = ended_flow(flows)
-    nonce = calls.new_retry_id()
+    nonce = new_id()
     while shard.run(calls.retry(submitted.id, retry_id=nonce)).more:
         pass
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import clock
+from coordq.base.addresses import configured_consensus_url
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.consensus import arguments
@@ -25,7 +26,6 @@ from coordq.coordination.consensus.store_connections import (
     ScopeAddress,
     StoreConnections,
 )
-from coordq.coordination.consensus.store_url import configured_url
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.sync_concurrency import sleep
 from coordq.errors import ClientClosed, Conflict, InvalidOption
@@ -62,7 +62,7 @@ class ConsensusGroup:
 
         consensus: the URL of its own etcd, which all its users must give. Default: this group's.
         """
-        url = self._address.url if consensus is None else configured_url(consensus)
+        url = self._address.url if consensus is None else configured_consensus_url(consensus)
         prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
         return ConsensusGroup(self._runner, self._address._replace(url=url, prefix=prefix))
 
@@ -298,7 +298,7 @@ def connect_consensus(
 
     """
     redis = parse(namespace=namespace)
-    return ConsensusAPI(configured_url(url), redis, arguments.request_seconds(timeout))
+    return ConsensusAPI(configured_consensus_url(url), redis, arguments.request_seconds(timeout))
 
 
 class LeaderTerm:

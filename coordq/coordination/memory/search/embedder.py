@@ -8,8 +8,8 @@ from typing import Final
 
 from coordq.base import settings
 from coordq.base.clock import lease_time
+from coordq.base.names import check_choice
 from coordq.coordination.memory.stores.model import MemoryRow, pack_vector
-from coordq.coordination.memory.validation import check_choice
 from coordq.engine.call import chunks
 from coordq.errors import InvalidSetting
 from coordq.fleet.routing.similarity.embedder import NAMES, Embedder, Embedding, choose, embedded

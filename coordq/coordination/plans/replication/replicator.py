@@ -231,13 +231,10 @@ class Replicator:
     async def _send_when_edited(self) -> None:
         await self._edited.wait()
         self._edited.clear()
-        if self.steps.has_unsent:
+        if self.steps.has_unsent or self.replica.is_indexing:
             began = clock.monotonic()
-            await self._send()
-            await self._step(self.steps.report)
-            await _pause_after(began)
-        elif self.replica.is_indexing:
-            began = clock.monotonic()
+            if self.steps.has_unsent:
+                await self._send()
             await self._step(self.steps.report)
             await _pause_after(began)
 

@@ -38,7 +38,7 @@ from coordq.errors import (
     ReadOnly,
     RedisFull,
     UnrecognizedData,
-    is_error,
+    invalid_time,
 )
 from coordq.work.flows.api import AsyncFlowHandle
 from coordq.work.flows.lookup import get_flow_view, read_flow_progress
@@ -202,11 +202,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         try:
             by_ms = 0 if by is None else to_unix_ms(by)
         except InvalidOption as error:
-            if not is_error(error, "invalid-time"):
-                raise
-            raise InvalidOption(
-                error.message.replace("at=", "by=", 1), code="invalid-time", option="by"
-            ) from None
+            raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
         self.map(MILESTONES_MAP)[name] = {"needs": sorted(ids), "by": by_ms}
 
     def remove_milestone(self, name: str) -> None:

@@ -15,7 +15,7 @@ from coordq.coordination.verdicts.protocol.encoding import (
 )
 from coordq.coordination.verdicts.protocol.judge_list import JudgeList
 from coordq.coordination.verdicts.protocol.messages import SignedVote, VoteMessage, digest_of
-from coordq.errors import InvalidInput, InvalidSetting, is_error
+from coordq.errors import InvalidInput, InvalidSetting
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,6 @@ class Certificate:
                 decision.judge_list.check_signature(judge_list.operator_public_key)
             judge_list.check_follows(decision.judge_list)
         except InvalidInput as error:
-            if not is_error(error, "invalid-judge-list"):
-                raise
             raise InvalidInput(
                 f"The certificate is for another list. {error}", code="invalid-certificate"
             ) from error

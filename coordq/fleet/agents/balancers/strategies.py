@@ -19,13 +19,12 @@ falls slowly: a slow agent is avoided from its first slow answer on, and tried a
 from __future__ import annotations
 
 import math
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, ClassVar, Final
 
-from coordq.base import clock
+from coordq.base.names import check_choice
 from coordq.errors import InvalidOption
-from coordq.fleet.agents.balancers.model import WARM_UP_S, Balancer, BalancerCandidate
+from coordq.fleet.agents.balancers.model import Balancer, BalancerCandidate
 
 EXPLORE_EVERY: Final = 20
 """Every 20th pick takes the agent with the oldest pick: a slow one may be fast again."""
@@ -102,21 +101,10 @@ class ResponseTime(Balancer):
 
     name: ClassVar[str] = "response-time"
 
-    def __init__(
-        self,
-        *,
-        quantile: str = "p95",
-        warm_up_s: float = WARM_UP_S,
-        clock: Callable[[], float] = clock.monotonic,
-        rng: random.Random | None = None,
-    ) -> None:
-        if quantile not in QUANTILES:
-            raise InvalidOption(
-                f"quantile={quantile!r}: use one of {', '.join(QUANTILES)}.", option="quantile"
-            )
-        self._share_of = QUANTILES[quantile]
+    def __init__(self, *, quantile: str = "p95", **options: Any) -> None:
+        self._share_of = QUANTILES[check_choice("quantile", quantile, QUANTILES)]
         self._histograms: dict[str, LatencyHistogram] = {}
-        super().__init__(warm_up_s=warm_up_s, clock=clock, rng=rng)
+        super().__init__(**options)
 
     def quantiles(self, name: str) -> dict[str, float] | None:
         """p50, p95 and p99 of an agent in the last minute, in ms; None when it had no calls."""

@@ -19,7 +19,7 @@ from coordq.engine.call import chunks
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop, sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import ChannelFull, CoordqError, InvalidInput, NotFound
+from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
 from coordq.fleet.bus import publishing, request_reply, topology_check
 from coordq.fleet.bus._sync import operations
 from coordq.fleet.bus._sync.cycle_detector import CycleDetector
@@ -235,9 +235,7 @@ class BusAPI(APIBase):
         Raises InvalidInput (invalid-message), NotFound (message-not-found).
         """
         if not isinstance(message_id, str) or not is_id(message_id):
-            raise InvalidInput(
-                f"{message_id!r:.60} is not an id: give `publish(...).id`.", code="invalid-message"
-            )
+            raise invalid_message(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
         for offset in range(self._shards):  # an id that the publisher chose may name another shard
             shard = (shard_of(message_id) + offset) % self._shards
             lines = self._read_delivery_log(shard, message_id)
@@ -320,12 +318,10 @@ class BusAPI(APIBase):
         is no fallback: Refused (topology-denied), ChannelFull, or else NoRoute.
         """
         from coordq.fleet.bus._sync.routed_send import RoutedSend
-        from coordq.fleet.bus.routed_message import check_request
+        from coordq.fleet.bus.routed_message import RoutedSendRequest
 
         policy = publishing.overflow_policy(on_full, timeout)
-        request = check_request(
-            text, body, envelope, policy, top=top, threshold=threshold, fallback=fallback
-        )
+        request = RoutedSendRequest(text, body, top, threshold, fallback, policy, envelope)
         topology = self._topology() if request.sender else None
         send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:

@@ -3,11 +3,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 from uuid import uuid4
 
 from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PrefetchBuffer
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
     PrefetchedMessage,
@@ -16,17 +18,19 @@ from coordq.fleet.bus.subscriptions.received_messages import (
 )
 from coordq.work.tasks import arguments
 
-if TYPE_CHECKING:
-    from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
-
 
 class Delivery:
     """A received message. It is delivered again unless it is acknowledged in time."""
 
-    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
+    __slots__ = ("_ack", "_buffer", "_nonce", "_prefetched", "_replies", "message")
 
-    def __init__(self, subscription: Subscription, prefetched: PrefetchedMessage) -> None:
-        self._subscription = subscription
+    def __init__(
+        self,
+        buffer: PrefetchBuffer,
+        ack: Callable[[EntryAck], None],
+        prefetched: PrefetchedMessage,
+    ) -> None:
+        self._buffer, self._ack = buffer, ack
         self._prefetched = prefetched
         self._replies = 0
         self._nonce = ""
@@ -61,7 +65,7 @@ class Delivery:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
         if self.entry.ack_one():
             try:
-                self._subscription.ack(self.entry)
+                self._ack(self.entry)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -73,7 +77,7 @@ class Delivery:
         reason: stored with the message when this was its last delivery, and it is a dead letter.
         """
         ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
-        self._subscription.returned(self._prefetched)
+        self._buffer.returned(self._prefetched)
         self._settle("n", delay_ms=ms, reason=" ".join(reason.split()))
 
     def reject(self, reason: str) -> None:
@@ -83,14 +87,14 @@ class Delivery:
     def _settle(self, verdict: str, **more: Any) -> None:
         if self.entry.finish():
             try:
-                self._subscription.settle(settlements(verdict, [self.entry], **more))
+                self._buffer.settle(settlements(verdict, [self.entry], **more))
             except BaseException:
                 self.entry.undo()
                 raise
 
     def extend_visibility(self) -> bool:
         """Keeps the message for another visibility timeout. False: another consumer has it."""
-        return self._subscription.extend_visibility(self._prefetched)
+        return self._buffer.extend_visibility(self.entry)
 
     def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
         """Answers a question and acknowledges it. more: this is a part, and others follow.
@@ -109,9 +113,7 @@ class Delivery:
     def _reply(self, body: Any, how: str, sender: str) -> None:
         self._replies += 1
         self._nonce = self._nonce or uuid4().hex
-        self._subscription.reply(
-            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
-        )
+        self._buffer.reply(self.message, body, self._replies, how, sender=sender, nonce=self._nonce)
 
     def __repr__(self) -> str:
         return f"Delivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import is_number, whole
 from coordq.engine.call import Call
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidOption, invalid_time
 from coordq.fleet.bus.channel import PATTERNS_MAX, check_group
 from coordq.work.handlers.topics import check_pattern, includes_events
 
@@ -91,11 +91,7 @@ class ConsumerGroup(JSONFields):
 
 def _check_seconds(option: str, value: object, least: float, most: float) -> None:
     if not is_number(value, least, most):
-        raise InvalidOption(
-            f"{option}={value!r}: give seconds, from {least:g} to {most:g}.",
-            code="invalid-time",
-            option=option,
-        )
+        raise invalid_time(option, f"{option}={value!r}: give seconds, from {least:g} to {most:g}.")
 
 
 def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call
-from coordq.errors import InvalidInput
+from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus.model import Message, OutgoingMessage
 
@@ -127,9 +127,8 @@ def reply(
     """
     shard, _, requester = message.reply_to.partition(":")
     if not requester or not shard.isdecimal():
-        raise InvalidInput(
-            f"Message {message.id} is not a request: nobody waits for a reply to it.",
-            code="invalid-message",
+        raise invalid_message(
+            f"Message {message.id} is not a request: nobody waits for a reply to it."
         )
     requester, _, question = requester.partition(":")
     args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body), group, question)

@@ -27,7 +27,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from coordq.base.clock import now_ms
-from coordq.errors import InvalidInput
+from coordq.base.names import invalid_name
+from coordq.errors import invalid_message
 
 ENTRIES_MAX: Final = 64
 """Predecessors that a clock names; the latest are kept."""
@@ -230,13 +231,8 @@ class CausalContext:
 
     def __init__(self, name: str = "publisher", *, comparable: bool = True) -> None:
         if not isinstance(name, str) or _NAME.match(name) is None:
-            raise InvalidInput(
-                f"publisher name {str(name)[:60]!r} is not allowed: use 1 to {NAME_MAX} of "
-                "letters, digits, '_', ':' and '-', starting with a letter, digit or '_'.",
-                code="invalid-name",
-                kind="publisher",
-                name=name,
-            )
+            rule = f"use 1 to {NAME_MAX} of letters, digits, '_', ':' and '-'"
+            raise invalid_name("publisher", name, f"{rule}, starting with a letter, digit or '_'")
         self.name = name
         self.turn = RLock()
         """Held while a message is published, with threads."""
@@ -269,10 +265,7 @@ class CausalContext:
         """
         for message in messages:
             if not hasattr(message, "clock"):
-                raise InvalidInput(
-                    f"{message!r:.60} is not a message: pass `delivery.message`.",
-                    code="invalid-message",
-                )
+                raise invalid_message(f"{message!r:.60} is not a message: pass `delivery.message`.")
         with self._lock:
             for message in messages:
                 if message.clock is not None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordq.base.number_validation import whole
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidOption, invalid_time
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.work.tasks import arguments
 
@@ -84,9 +84,8 @@ def _timeout_s(causal_timeout: object) -> float:
         return TIMEOUT_S
     seconds = arguments.timeout("causal_timeout", causal_timeout)
     if seconds is None or seconds > TIMEOUT_MAX_S:
-        raise InvalidOption(
+        raise invalid_time(
+            "causal_timeout",
             f"causal_timeout={causal_timeout!r}: give 0 to {TIMEOUT_MAX_S:g} seconds.",
-            code="invalid-time",
-            option="causal_timeout",
         )
     return seconds

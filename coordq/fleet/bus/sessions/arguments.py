@@ -4,21 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Any
 from uuid import uuid4
 
 from coordq.base.content_hash import digest
 from coordq.base.ids import is_id
 from coordq.base.names import check_name
-from coordq.base.number_validation import whole
 from coordq.engine.call import Call
-from coordq.errors import InvalidInput, InvalidOption, NotFound
+from coordq.errors import InvalidOption, NotFound, invalid_message
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.sessions import calls
-from coordq.fleet.bus.sessions.calls import SentTurn, SessionRules
+from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import Turn
-from coordq.work.tasks.options import to_seconds
 
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
 """Names, or names with roles."""
@@ -65,24 +62,6 @@ def check_session(session_id: object) -> str:
     return session_id
 
 
-def rules(**given: Any) -> SessionRules:
-    """Builds the rules of a session. Raises InvalidOption."""
-    order = given["order"]
-    if order not in calls.ORDERS:
-        raise InvalidOption(
-            f"order={order!r}: use one of {', '.join(calls.ORDERS)}.", option="order"
-        )
-    return SessionRules(
-        order=order,
-        max_turns=whole("max_turns", given["max_turns"], 1, calls.TURNS_MAX),
-        max_bytes=whole("max_bytes", given["max_bytes"], 1, calls.BYTES_MAX),
-        max_participants=whole("max_participants", given["max_participants"], 1, calls.PEOPLE_MAX),
-        idle_s=to_seconds("idle_timeout", given["idle_timeout"]) or calls.IDLE_S,
-        kept_s=to_seconds("retention", given["retention"]),
-        deadline_s=to_seconds("deadline", given["deadline"]),
-    )
-
-
 def parse_participants(given: Participants) -> list[tuple[str, str]]:
     """Returns names and roles, each once. Raises InvalidInput (invalid-name), InvalidOption."""
     if isinstance(given, str):
@@ -106,14 +85,8 @@ def answer(speaker: SessionSpeaker, question: Turn, body: Any) -> Call[SentTurn]
     """Answers a question. Raises InvalidInput (invalid-message) if it was put to somebody else."""
     name = speaker_name(speaker)
     if question.message.reply_to and question.to and name not in question.to:
-        raise InvalidInput(
+        raise invalid_message(
             f"Turn {question.number} asks {', '.join(question.to)}, so {name!r} cannot answer it. "
-            "Use `say` to add something.",
-            code="invalid-message",
+            "Use `say` to add something."
         )
     return calls.answer(question.message, body, name)
-
-
-def positive_seconds(option: str, value: float | timedelta) -> float:
-    """Returns a time in seconds. Raises InvalidOption (invalid-time)."""
-    return to_seconds(option, value, zero=False)

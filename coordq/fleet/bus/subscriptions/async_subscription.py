@@ -19,15 +19,11 @@ from coordq.engine.call import BLOCK_S, blocking
 from coordq.errors import CoordqError
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
-from coordq.fleet.bus.calls.receive import extend_visibility
 from coordq.fleet.bus.delivery import AsyncDelivery
-from coordq.fleet.bus.model import Message
-from coordq.fleet.bus.sessions.calls import reply_to
 from coordq.fleet.bus.subscriptions.prefetch_buffer import PREFETCH_S, PrefetchBuffer
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
     PrefetchedMessage,
-    Settled,
     settlements,
 )
 from coordq.work.tasks import arguments
@@ -105,12 +101,15 @@ class AsyncSubscription(AsyncAPIBase):
             )
         await self.open()
         if not (self._closed or self._lock.locked()) and (found := self._buffer.take_ready(limit)):
-            return [AsyncDelivery(self, each) for each in found]
+            return [AsyncDelivery(self._buffer, self._ack, each) for each in found]
         deadline = None if timeout_s is None else monotonic() + timeout_s
         self._receivers += 1
         try:
             async with asyncio.timeout(None if timeout_s is None else timeout_s + REPLY_S):
-                return [AsyncDelivery(self, each) for each in await self._receive(limit, deadline)]
+                return [
+                    AsyncDelivery(self._buffer, self._ack, each)
+                    for each in await self._receive(limit, deadline)
+                ]
         except TimeoutError:
             return []
         finally:
@@ -195,15 +194,9 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def ack_many(self, deliveries: Sequence[AsyncDelivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        entries = [each.entry for each in deliveries if each.entry.ack_one()]
-        try:
-            await self.settle(settlements("a", entries))
-        except BaseException:
-            for entry in entries:
-                entry.undo()
-            raise
+        await self._buffer.ack_many([each.entry for each in deliveries])
 
-    async def ack(self, entry: EntryAck) -> None:
+    async def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry, together with others that are acknowledged at the same time."""
         self._acks.append(entry)
         if self._acking is None:
@@ -213,33 +206,7 @@ class AsyncSubscription(AsyncAPIBase):
     async def _flush_acks(self) -> None:
         await asyncio.sleep(0)  # lets all tasks that are ready now add theirs
         entries, self._acks, self._acking = self._acks, [], None
-        await self.settle(settlements("a", entries))
-
-    async def settle(self, settled: Settled) -> None:
-        """Tells Redis what became of entries."""
-        await self._buffer.settle(settled)
-
-    async def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
-        """Keeps a message for another visibility timeout. False: another consumer has it."""
-        entry = prefetched.entry
-        call = extend_visibility(entry.shard, self._buffer.consumer, [entry.given])
-        if await self._engine.run(call) == 0:
-            return False
-        entry.since = monotonic()
-        return True
-
-    def returned(self, prefetched: PrefetchedMessage) -> None:
-        """Notes that a message was not handled and will come again."""
-        self._buffer.returned(prefetched)
-
-    async def reply(
-        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
-    ) -> None:
-        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
-        group = self.group.name
-        await self._engine.run(
-            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
-        )
+        await self._buffer.settle(settlements("a", entries))
 
     # -- close ---------------------------------------------------------------------------------
 

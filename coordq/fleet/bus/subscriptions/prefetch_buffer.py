@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base.clock import monotonic
@@ -22,9 +22,12 @@ from coordq.fleet.bus.calls.receive import (
     ReceiveResult,
     Settlement,
     ack_and_receive,
+    extend_visibility,
     settle_all,
     start_deliveries,
 )
+from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.sessions.calls import reply_to
 from coordq.fleet.bus.subscriptions.group_member import HEARTBEAT_S, GroupMember
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
@@ -86,6 +89,33 @@ class PrefetchBuffer:
                         shard, self.consumer, (), limit=0, nonce=nonce, settlements=each
                     )
                 )
+
+    async def ack_many(self, entries: Sequence[EntryAck]) -> None:
+        """Acknowledges one message of each entry, in one round trip per shard."""
+        complete = [entry for entry in entries if entry.ack_one()]
+        try:
+            await self.settle(settlements("a", complete))
+        except BaseException:
+            for entry in complete:
+                entry.undo()
+            raise
+
+    async def extend_visibility(self, entry: EntryAck) -> bool:
+        """Keeps an entry for another visibility timeout. False: another consumer has it."""
+        call = extend_visibility(entry.shard, self.consumer, [entry.given])
+        if await self._engine.run(call) == 0:
+            return False
+        entry.since = monotonic()
+        return True
+
+    async def reply(
+        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+    ) -> None:
+        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
+        group = self.group.name
+        await self._engine.run(
+            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
+        )
 
     async def fetch(self, limit: int, settled: Settled) -> float:
         """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.

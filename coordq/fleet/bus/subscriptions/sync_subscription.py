@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from threading import Event, RLock
-from typing import Any, Self
+from typing import Self
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import waiting
@@ -21,9 +21,6 @@ from coordq.errors import CoordqError
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus._sync.delivery import Delivery
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
-from coordq.fleet.bus.calls.receive import extend_visibility
-from coordq.fleet.bus.model import Message
-from coordq.fleet.bus.sessions.calls import reply_to
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PREFETCH_S, PrefetchBuffer
 from coordq.fleet.bus.subscriptions.received_messages import (
     EntryAck,
@@ -89,7 +86,7 @@ class Subscription(APIBase):
             if ack or not self._closed:
                 raise
             found = []
-        return [Delivery(self, prefetched) for prefetched in found]
+        return [Delivery(self._buffer, self._ack, prefetched) for prefetched in found]
 
     def _receive(
         self, limit: int, deadline: float | None, settled: Settled
@@ -97,7 +94,7 @@ class Subscription(APIBase):
         while True:
             with self._lock:
                 if self._closed:
-                    self.settle(settled)
+                    self._buffer.settle(settled)
                     return []
                 found, wait_s = self._take_or_fetch(limit, settled)
             settled = {}
@@ -115,7 +112,7 @@ class Subscription(APIBase):
         if not buffer.messages:
             wait_s = buffer.fetch(limit, settled)
         elif settled:
-            self.settle(settled)
+            self._buffer.settle(settled)
         found = buffer.take_ready(limit) or buffer.take(limit)
         if buffer.messages and not self._has_prefetched.is_set():
             self._has_prefetched.set()
@@ -150,43 +147,11 @@ class Subscription(APIBase):
 
     def ack_many(self, deliveries: Sequence[Delivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        entries = [each.entry for each in deliveries if each.entry.ack_one()]
-        try:
-            self.settle(settlements("a", entries))
-        except BaseException:
-            for entry in entries:
-                entry.undo()
-            raise
+        self._buffer.ack_many([each.entry for each in deliveries])
 
-    def ack(self, entry: EntryAck) -> None:
+    def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry."""
-        self.settle(settlements("a", [entry]))
-
-    def settle(self, settled: Settled) -> None:
-        """Tells Redis what became of entries."""
-        self._buffer.settle(settled)
-
-    def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
-        """Keeps a message for another visibility timeout. False: another consumer has it."""
-        entry = prefetched.entry
-        call = extend_visibility(entry.shard, self._buffer.consumer, [entry.given])
-        if self._engine.run(call) == 0:
-            return False
-        entry.since = monotonic()
-        return True
-
-    def returned(self, prefetched: PrefetchedMessage) -> None:
-        """Notes that a message was not handled and will come again."""
-        self._buffer.returned(prefetched)
-
-    def reply(
-        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
-    ) -> None:
-        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
-        group = self.group.name
-        self._engine.run(
-            reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
-        )
+        self._buffer.settle(settlements("a", [entry]))
 
     # -- close ---------------------------------------------------------------------------------
 

@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
+from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import run_in_thread
@@ -20,8 +21,6 @@ if TYPE_CHECKING:
     from coordq.fleet.routing.cache import RouteCacheStats
     from coordq.fleet.routing.model import Route, RouteDecision
     from coordq.fleet.routing.registry_router import RegistryRouter
-
-R = TypeVar("R")
 
 
 class RoutingAPI(APIBase):
@@ -71,10 +70,13 @@ class RoutingAPI(APIBase):
         Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding),
         RedisUnreachable.
         """
-        self.context.router.check(text)
+        from coordq.fleet.routing.model import check_text
+
+        check_text(text)
         self._refresh()
         router = self.context.router.current
-        return self._compute(lambda: router.route(text, top=top, among=among, fresh=fresh))
+        decide = partial(router.route, text, top=top, among=among, fresh=fresh)
+        return decide() if self.context.router.is_quick else run_in_thread(decide)
 
     def routes(self) -> Mapping[str, Route]:
         """Returns all that a text can be routed to now, with the texts that describe it."""
@@ -129,10 +131,6 @@ class RoutingAPI(APIBase):
         except BaseException:
             router.registry_unavailable()
             raise
-
-    def _compute(self, function: Callable[[], R]) -> R:
-        """Calls an embedder, in a thread if it may take long."""
-        return function() if self.context.router.is_quick else run_in_thread(function)
 
 
 class RoutingContext:

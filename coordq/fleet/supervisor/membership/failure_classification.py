@@ -73,12 +73,10 @@ def classify(
     alive_by_zone = {zone: amount - silent_by_zone[zone] for zone, amount in population.items()}
     for zone in dict.fromkeys(worker.zone for worker in silent if worker.dead):
         in_zone = [worker for worker in silent if worker.zone == zone]
-        zone_verdicts = (
-            [_follower(worker) for worker in in_zone if worker.dead]
-            if zone in cut_off_zones
-            else _judge(zone, in_zone, alive_by_zone, own_zone)
-        )
-        verdicts += zone_verdicts
+        if zone in cut_off_zones:
+            verdicts += [_follower(worker) for worker in in_zone if worker.dead]
+        else:
+            verdicts += _judge(zone, in_zone, alive_by_zone, own_zone)
     return verdicts
 
 

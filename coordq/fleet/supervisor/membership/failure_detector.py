@@ -74,7 +74,6 @@ class FailureDetector:
         name: str = "supervisor",
         zone: str = "",
         on_minority: OnMinority = "auto",
-        forget_after_ms: int = FORGET_AFTER_MS,
     ) -> None:
         self.workers = TrackedWorkers()
         self.state = DetectorState()
@@ -82,7 +81,6 @@ class FailureDetector:
         self._name = name
         self._zone = zone
         self._on_minority = on_minority
-        self._forget_after_ms = forget_after_ms
         self._unknown_workers: dict[str, int] = {}
         self._other_server = False
 
@@ -407,7 +405,7 @@ class FailureDetector:
 
     def _forget_crashed(self, now_ms: int, found: DetectorResult) -> None:
         for name, worker in list(self.workers.members.items()):
-            expired = now_ms - worker.member.since_ms >= self._forget_after_ms
+            expired = now_ms - worker.member.since_ms >= FORGET_AFTER_MS
             if worker.member.health is WorkerHealth.DEAD and expired:
                 if self._is_in_partition(worker.member):
                     continue  # only gossip calls it dead: that must not make a minority a majority

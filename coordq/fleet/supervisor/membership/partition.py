@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from typing import Any, Final
 
 from coordq.base.durations import format_duration
@@ -120,7 +120,6 @@ class Partition:
 
     def to_json(self) -> dict[str, Any]:
         """The fields as `from_json` reads them."""
-        counters = self.counters
         return {
             "zone": self.zone,
             "since_ms": self.since_ms,
@@ -129,9 +128,7 @@ class Partition:
             "returned_ms": self.returned_ms,
             "lost_claims_before": self.lost_claims_before,
             "crashed": self.crashed,
-            "counters": [counters.enqueued, counters.succeeded, counters.reclaimed]
-            if counters
-            else None,
+            "counters": list(astuple(self.counters)) if self.counters else None,
         }
 
     @classmethod

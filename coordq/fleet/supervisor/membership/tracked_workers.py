@@ -14,15 +14,6 @@ from coordq.fleet.supervisor.membership.phi_accrual import FlapDamper, Heartbeat
 class TrackedWorker:
     """A worker with its heartbeat history."""
 
-    __slots__ = (
-        "flap_damper",
-        "history",
-        "judge_from_ms",
-        "last_seen_ms",
-        "member",
-        "silence_from_ms",
-    )
-
     def __init__(self, member: Member) -> None:
         self.member = member
         self.last_seen_ms = member.last_beat_ms

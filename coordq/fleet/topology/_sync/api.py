@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Self
 
 from coordq.base.clock import monotonic
+from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
@@ -181,6 +182,5 @@ def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:
             "0 for none.",
             option="expected_version",
         )
-    for option, text in (("by", by), ("reason", reason)):
-        if not isinstance(text, str):
-            raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+    check_is_text("by", by)
+    check_is_text("reason", reason)

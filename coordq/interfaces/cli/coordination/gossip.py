@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -12,20 +11,18 @@ from coordq.base import clock, settings
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.views.table import Cell, Column, Row, print_json_line, print_text
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    Column,
+    Columns,
+    print_json_line,
+    print_text,
+)
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.local_member import LocalMember
     from coordq.coordination.gossip.model import GossipMember
 
-_COLUMNS: Final = (
-    Column("Member"),
-    Column("Kind", drop=3),
-    Column("State"),
-    Column("Address", drop=2),
-    Column("Zone", drop=1),
-    Column("Metadata", truncate=True),
-)
 _seeds_option = option(
     "--seeds HOST:PORT,...", "Members to join, also COORDQ_GOSSIP. Default: ask Redis.", default=""
 )
@@ -60,7 +57,7 @@ def gossip_members(
     own = _join(cli, seeds)
     members = own.members(zone=zone, capability=capability)
     others = [one for one in members if one.name != own.node.name]
-    cli.print_table(others, _COLUMNS, _rows, empty="There are no such members.")
+    cli.print_table(others, _COLUMNS, empty="There are no such members.")
 
 
 @gossip_command.command("events")
@@ -118,13 +115,21 @@ def _join(cli: GlobalOptions, given: str) -> LocalMember:
     return member
 
 
-def _rows(members: Iterable[GossipMember]) -> Iterable[Row]:
-    for one in members:
-        state = "cut-off" if one.cut_off and one.state == "alive" else one.state
-        cell = Cell(state, "green" if state == "alive" else "yellow")
-        yield one.name, one.kind, cell, one.address, one.zone or "-", _pairs(one, "kind", "zone")
+def _state(member: GossipMember) -> Cell:
+    state = "cut-off" if member.cut_off and member.state == "alive" else member.state
+    return Cell(state, "green" if state == "alive" else "yellow")
 
 
 def _pairs(member: GossipMember, *omitted: str) -> str:
     pairs = sorted(member.metadata.items())
     return " ".join(f"{key}={value}" for key, value in pairs if key not in omitted) or "-"
+
+
+_COLUMNS: Final[Columns[GossipMember]] = (
+    Column("Member", lambda member: member.name),
+    Column("Kind", lambda member: member.kind, drop=3),
+    Column("State", _state),
+    Column("Address", lambda member: member.address, drop=2),
+    Column("Zone", lambda member: member.zone or "-", drop=1),
+    Column("Metadata", lambda member: _pairs(member, "kind", "zone"), truncate=True),
+)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base import settings
-from coordq.coordination.consensus.store_url import configured_url
+from coordq.base.addresses import configured_consensus_url
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.coordination.verdicts import (
@@ -19,7 +18,7 @@ from coordq.interfaces.cli.coordination.verdicts import (
 )
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import log_options
-from coordq.interfaces.cli.views.table import Column, Row, print_table, print_text
+from coordq.interfaces.cli.views.table import Column, Columns, print_table, print_text
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
@@ -33,13 +32,13 @@ Examples:
   coordq judges admit ann PUBLIC_KEY --owner acme --key operator.key --file judges.json
   coordq judges verify certificate.json --file judges.json
 """
-_COLUMNS: Final = (
-    Column("Judge"),
-    Column("State"),
-    Column("Owner"),
-    Column("Role"),
-    Column("Model"),
-    Column("Public key", truncate=True),
+_COLUMNS: Final[Columns[JudgeInfo]] = (
+    Column("Judge", lambda judge: judge.name),
+    Column("State", lambda judge: "excluded" if judge.excluded else "admitted"),
+    Column("Owner", lambda judge: judge.owner),
+    Column("Role", lambda judge: judge.role),
+    Column("Model", lambda judge: judge.model),
+    Column("Public key", lambda judge: judge.public_key, truncate=True),
 )
 _place_options = option_group(
     option("--group NAME", "The group of judges.", default="default"),
@@ -73,7 +72,7 @@ def _judges(cli: GlobalOptions) -> JudgesAPI:
     from coordq.engine.redis_url import parse
 
     redis = parse(cli.url, namespace=cli.namespace)
-    consensus = ConsensusAPI(configured_url(cli.consensus), redis)
+    consensus = ConsensusAPI(configured_consensus_url(cli.consensus), redis)
     return JudgesAPI(click.get_current_context().with_resource(consensus), redis.namespace)
 
 
@@ -175,15 +174,9 @@ def judges_list(cli: GlobalOptions, **options: Any) -> None:
     judges = _judges(cli).list(**options)
     cli.print(judges, _summary(judges), f"Signed by {judges.operator_public_key}")
     if not cli.json:
-        print_table(_COLUMNS, _rows(judges.judges), empty="There are no judges.")
+        print_table(_COLUMNS, judges.judges, empty="There are no judges.")
         for warning in diversity_warnings(judges.active):
             print_text(warning)
-
-
-def _rows(judges: Iterable[JudgeInfo]) -> Iterable[Row]:
-    for judge in judges:
-        state = "excluded" if judge.excluded else "admitted"
-        yield judge.name, state, judge.owner, judge.role, judge.model, judge.public_key
 
 
 @judges_command.command("exclude")

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.base import file_reader
 from coordq.base.json_fields import plain, read_json
 from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import given_options, read_input
 from coordq.interfaces.cli.views import memory as views
 from coordq.interfaces.cli.views.table import print_json, print_text
 
@@ -53,7 +51,7 @@ def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
     if "data" in arguments:
         arguments["data"] = _read_data(arguments["data"])
     if content == "-":
-        content = _read_file("-", "content").rstrip("\r\n")
+        content = read_input("-", code="invalid-memory-entry", field="content").rstrip("\r\n")
     added = memory.add(content, **arguments)
     cli.print(added, added.id)  # only the id goes to stdout, so that a script can keep it
     if not added.created and not cli.json:
@@ -84,7 +82,7 @@ def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any)
     memory, arguments = _prepare(cli, options)
     entries = memory.search(" ".join(words), **arguments)
     empty = "No entry was found. --scope '*' also searches those of all teams and agents."
-    cli.print_table(entries, views.COLUMNS, views.entry_rows, empty=empty)
+    cli.print_table(entries, views.COLUMNS, empty=empty)
 
 
 @memory_command.command("show")
@@ -128,24 +126,15 @@ def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
 
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
     """The view of the memory that the options select, and the other given ones as arguments."""
-    renamed = {"tag": "tags", "tier": "tiers", "memory_namespace": "namespace"}
-    given = {renamed.get(key, key): one for key, one in options.items() if one not in (None, ())}
+    given = given_options(options, tag="tags", tier="tiers", memory_namespace="namespace")
     view = {name: given.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
     return cli.client.memory.using(**view), given
 
 
 def _read_data(argument: str) -> Any:
-    text = _read_file(argument[1:], "data") if argument.startswith("@") else argument
+    facts: dict[str, Any] = {"code": "invalid-memory-entry", "field": "data"}
+    text = read_input(argument[1:], **facts) if argument.startswith("@") else argument
     try:
         return read_json(text)
     except ValueError as error:
-        raise InvalidInput(
-            f"--data is not JSON: {error}.", code="invalid-memory-entry", field="data"
-        ) from error
-
-
-def _read_file(file: str, field: str) -> str:
-    try:
-        return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
-    except ValueError as error:
-        raise InvalidInput(f"{file}: {error}.", code="invalid-memory-entry", field=field) from error
+        raise InvalidInput(f"--data is not JSON: {error}.", **facts) from error

@@ -45,7 +45,7 @@ def _open(cli: GlobalOptions, name: str) -> Plan:
 def plan_list(cli: GlobalOptions) -> None:
     """List all plans."""
     empty = "There are no plans: create one with `client.plans.open`."
-    cli.print_table(cli.client.plans.list(), views.PLAN_COLUMNS, views.plan_rows, empty=empty)
+    cli.print_table(cli.client.plans.list(), views.PLAN_COLUMNS, empty=empty)
 
 
 @plan_command.command("show")
@@ -76,7 +76,7 @@ def plan_show(
     if progress is not None:
         print_text(*views.progress_lines(name, progress), "")
     empty = "It has no items." if at is None else "It had no items then."
-    print_table(views.ITEM_COLUMNS, views.item_rows(view), empty=empty)
+    print_table(views.ITEM_COLUMNS, view, empty=empty)
 
 
 @plan_command.command("history")
@@ -84,12 +84,8 @@ def plan_show(
 @click.argument("item")
 def plan_history(cli: GlobalOptions, *, name: str, item: str) -> None:
     """List the changes of an item with their authors, oldest first."""
-    cli.print_table(
-        _open(cli, name).history(item),
-        views.CHANGE_COLUMNS,
-        lambda changes: map(views.change_row, changes),
-        empty="It has not changed since the plan's history was trimmed.",
-    )
+    empty = "It has not changed since the plan's history was trimmed."
+    cli.print_table(_open(cli, name).history(item), views.CHANGE_COLUMNS, empty=empty)
 
 
 @plan_command.command("conflicts")
@@ -98,4 +94,4 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
     """List conflicts: what was kept, what was lost, and whose edits they were."""
     conflicts = _open(cli, name).conflicts()
     empty = "There are no conflicts."
-    cli.print_table(conflicts, views.CONFLICT_COLUMNS, views.conflict_rows, empty=empty)
+    cli.print_table(conflicts, views.CONFLICT_COLUMNS, empty=empty)

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+import coordq
 from coordq.errors import InvalidOption
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.views.table import Column, Row
+from coordq.interfaces.cli.views.table import Column, Columns
 from coordq.interfaces.cli.views.verdict import verdict_fields
 
 _COUNTERS: Final = ("signed", "missed", "late", "bad_signatures", "equivocations")
-_RECORD_COLUMNS: Final = (
-    Column("Judge"),
-    *(Column(name.replace("_", " ").capitalize(), right=True) for name in _COUNTERS),
-    Column("Agreement (95 % interval)"),
-)
 _group_option = option("--group NAME", "The group of judges.", default="default")
 
 
@@ -46,14 +42,22 @@ def records_command(cli: GlobalOptions, *, group: str) -> None:
     """
     records = cli.client.verdicts.records(group)
     listed = [{"judge": name, **record.to_json()} for name, record in records.items()]
-    cli.print_table(listed, _RECORD_COLUMNS, _record_rows, empty="The list has no judges.")
+    cli.print_table(listed, _RECORD_COLUMNS, empty="The list has no judges.")
 
 
-def _record_rows(records: Iterable[dict[str, Any]]) -> Iterable[Row]:
-    for one in records:
-        share, (low, high) = one["agreement"], one["agreement_interval"]
-        agreement = "" if share is None else f"{share:.0%} ({low:.0%} to {high:.0%})"
-        yield (one["judge"], *(str(one[name]) for name in _COUNTERS), agreement)
+def _agreement(record: dict[str, Any]) -> str:
+    share, (low, high) = record["agreement"], record["agreement_interval"]
+    return "" if share is None else f"{share:.0%} ({low:.0%} to {high:.0%})"
+
+
+_RECORD_COLUMNS: Final[Columns[Any]] = (
+    Column("Judge", itemgetter("judge")),
+    *(
+        Column(name.replace("_", " ").capitalize(), itemgetter(name), right=True)
+        for name in _COUNTERS
+    ),
+    Column("Agreement (95 % interval)", _agreement),
+)
 
 
 @click.command("evidence", cls=CLICommand)
@@ -66,12 +70,12 @@ def evidence_command(cli: GlobalOptions, *, save: str | None, group: str) -> Non
     if save:
         for one in found:
             _save(Path(save, f"{one.judge}.evidence"), one.encode())
-    cli.print_table(
-        found,
-        (Column("Judge"), Column("List version", right=True), Column("Decision", truncate=True)),
-        lambda listed: ((one.judge, str(one.list_version), one.decision_id) for one in listed),
-        empty="There is no evidence against any judge.",
+    columns: Columns[coordq.Evidence] = (
+        Column("Judge", lambda one: one.judge),
+        Column("List version", lambda one: str(one.list_version), right=True),
+        Column("Decision", lambda one: one.decision_id, truncate=True),
     )
+    cli.print_table(found, columns, empty="There is no evidence against any judge.")
 
 
 def _save(path: Path, data: bytes) -> None:

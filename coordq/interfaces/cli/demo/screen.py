@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.terminal import printable
 from coordq.base.wording import pluralize
-from coordq.interfaces.cli.views.table import Column, on_terminal, print_table, print_text
+from coordq.interfaces.cli.views.table import Column, Columns, on_terminal, print_table, print_text
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -98,12 +100,19 @@ def show_report(report: dict[str, Any]) -> None:
 def _print_metrics(items: list[dict[str, Any]], metrics: Sequence[str], root: str) -> None:
     """Print a table of files or functions: the path, a name, and numbers."""
     name, *numbers = metrics
-    titles = (Column(metric.replace("_", " ").capitalize(), right=True) for metric in numbers)
-    rows = (
-        (os.path.relpath(one["path"], root), one[name], *(f"{one[metric]:,}" for metric in numbers))
-        for one in items
+    columns: Columns[dict[str, Any]] = (
+        Column("File", lambda one: os.path.relpath(one["path"], root)),
+        Column("Function", itemgetter(name)),
+        *(
+            Column(one.replace("_", " ").capitalize(), partial(_number, one), right=True)
+            for one in numbers
+        ),
     )
-    print_table([Column("File"), Column("Function"), *titles], rows)
+    print_table(columns, items)
+
+
+def _number(metric: str, item: dict[str, Any]) -> str:
+    return f"{item[metric]:,}"
 
 
 def _totals_line(totals: dict[str, Any]) -> str:

@@ -8,7 +8,6 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import Cell, print_fields, print_json, print_text
 
@@ -38,4 +37,4 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
         otherwise = "There are warnings." if "warn" in grades else "No problems found."
         print_text("There are problems." if problem else otherwise, err=True)
     if problem:
-        raise PartialFailure(1)
+        raise click.exceptions.Exit(1)

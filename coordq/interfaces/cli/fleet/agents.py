@@ -8,19 +8,17 @@ import click
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
-from coordq.errors import InvalidInput, is_error
+from coordq.errors import InvalidInput
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.fleet.routing import route_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
+from coordq.interfaces.cli.shared_options import confirm, given_options, user_name, yes_option
 from coordq.interfaces.cli.views.agents import (
     AGENT_COLUMNS,
     STATS_COLUMNS,
     agent_fields,
-    agent_rows,
-    stats_rows,
 )
 
 if TYPE_CHECKING:
@@ -73,10 +71,12 @@ def agent_list(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) ->
     They are sorted by name. With WORDS, agents that have more of them in their descriptions come
     first, then those with less load.
     """
-    agents = cli.client.agents.find(text=" ".join(words), **_arguments(filters))
+    agents = cli.client.agents.find(
+        text=" ".join(words), capabilities=filters.pop("capability"), **filters
+    )
     if not words:
         agents.sort(key=lambda agent: agent.name)
-    cli.print_table(agents, AGENT_COLUMNS, agent_rows, empty="There are no such agents.")
+    cli.print_table(agents, AGENT_COLUMNS, empty="There are no such agents.")
 
 
 _description_options = option_group(
@@ -99,9 +99,7 @@ _description_options = option_group(
 @option("--ttl", "It is offline after this time without a renewal. Default: 30s.", type=DURATION)
 def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Register or renew an agent that does not run in a worker."""
-    profile = _arguments(_given(options))
-    if "task" in profile:
-        profile["tasks"] = profile.pop("task")
+    profile = given_options(options, capability="capabilities", task="tasks")
     if str(profile.get("persona", "")).startswith("{"):
         profile["persona"] = _parse_persona(profile["persona"])
     agent = cli.client.agents.register(name, **profile)
@@ -127,7 +125,7 @@ def agent_update(
     **options: Any,
 ) -> None:
     """Override the description of an agent, also after restarts."""
-    changes = _arguments(_given(options)) | {field.replace("-", "_"): None for field in reset}
+    changes = given_options(options) | {field.replace("-", "_"): None for field in reset}
     if not changes:
         raise click.UsageError("There is nothing to change: give an option such as --weight 2.")
     agent = cli.client.agents.update(
@@ -159,30 +157,15 @@ def agent_stats(cli: GlobalOptions) -> None:
     The numbers outlive workers, and include `coordq task finish`. A failed attempt that is retried
     counts as failed. The rate of the last minute needs a supervisor.
     """
-    cli.print_table(
-        cli.client.agents.stats(), STATS_COLUMNS, stats_rows, empty="There are no workers."
-    )
+    cli.print_table(cli.client.agents.stats(), STATS_COLUMNS, empty="There are no workers.")
 
 
 def _operator() -> str:
     """The user's name if it is a valid name for an operator."""
     try:
         return check_name("operator", user_name())
-    except InvalidInput as error:
-        if not is_error(error, "invalid-name"):
-            raise
+    except InvalidInput:
         return "operator"
-
-
-def _given(options: dict[str, Any]) -> dict[str, Any]:
-    """The options that the user has given."""
-    return {name: value for name, value in options.items() if value not in (None, ())}
-
-
-def _arguments(options: dict[str, Any]) -> dict[str, Any]:
-    """The options under the names of the client's arguments."""
-    names = {"capability": "capabilities"}
-    return {names.get(name, name): value for name, value in options.items()}
 
 
 def _print_version(cli: GlobalOptions, agent: AgentView, change: str) -> None:

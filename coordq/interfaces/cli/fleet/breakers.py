@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -11,7 +10,7 @@ from coordq.base.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import reason_option, user_name
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
 
 if TYPE_CHECKING:
@@ -23,15 +22,6 @@ Examples:
   coordq fleet breaker open openai --reason "maintenance"
   coordq fleet breaker reset openai
 """
-_COLUMNS: Final = (
-    Column("Subject"),
-    Column("State"),
-    Column("Calls", right=True, drop=1),
-    Column("Failed", right=True),
-    Column("Refused", right=True, drop=2),
-    Column("Opened", right=True, drop=3),
-    Column("Reason", truncate=True),
-)
 _STYLES: Final = {"closed": "green", "open": "bold red", "half-open": "yellow"}
 _subject_argument = click.argument("subject")
 
@@ -48,15 +38,7 @@ def breaker_command(_cli: GlobalOptions) -> None:
 @breaker_command.command("list")
 def breaker_list(cli: GlobalOptions) -> None:
     """List circuit breakers with their recent calls."""
-    cli.print_table(
-        cli.client.breakers.list(), _COLUMNS, _rows, empty="There are no circuit breakers."
-    )
-
-
-def _rows(views: Iterable[BreakerView]) -> Iterable[Row]:
-    for view in views:
-        counts = (view.calls, view.failures, view.rejected, view.opened)
-        yield view.subject, _state(view), *map(format_number, counts), one_line(view.reason)
+    cli.print_table(cli.client.breakers.list(), _COLUMNS, empty="There are no circuit breakers.")
 
 
 @breaker_command.command("show")
@@ -96,6 +78,17 @@ def _calls(calls: int, failures: int) -> str:
 def _state(view: BreakerView) -> Cell:
     state = view.forced or view.state
     return Cell(f"{state}, forced" if view.forced else state, _STYLES.get(state, ""))
+
+
+_COLUMNS: Final[Columns[BreakerView]] = (
+    Column("Subject", lambda view: view.subject),
+    Column("State", _state),
+    Column("Calls", lambda view: view.calls, right=True, drop=1),
+    Column("Failed", lambda view: view.failures, right=True),
+    Column("Refused", lambda view: view.rejected, right=True, drop=2),
+    Column("Opened", lambda view: view.opened, right=True, drop=3),
+    Column("Reason", lambda view: one_line(view.reason), truncate=True),
+)
 
 
 @breaker_command.command("open")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +12,7 @@ from coordq.interfaces.cli.consensus_option import consensus_option, export_cons
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import log_options
-from coordq.interfaces.cli.views.table import Column, Row, print_text
+from coordq.interfaces.cli.views.table import Column, Columns, print_text
 
 if TYPE_CHECKING:
     from coordq.fleet.spawner.fleet_file import FleetFile
@@ -29,7 +28,6 @@ A fleet file:
   min = 1
   max = 8
 """
-_COLUMNS: Final = (Column("Group"), Column("Workers", right=True), Column("Queues", truncate=True))
 _control_options = option_group(
     option("--name", "Name of the fleet, if several run.", default=""),
     option("--timeout", "Wait for this time at most; the fleet continues.", type=DURATION),
@@ -103,14 +101,20 @@ def _print_groups(cli: GlobalOptions, fleet: FleetFile, settings: FleetSettings)
     if cli.json:
         cli.print({"name": settings.fleet, "groups": groups}, "")
     else:
-        cli.print_table(groups, _COLUMNS, _group_rows, empty="The file has no groups.")
+        cli.print_table(groups, _COLUMNS, empty="The file has no groups.")
 
 
-def _group_rows(groups: Iterable[dict[str, Any]]) -> Iterable[Row]:
-    for group in groups:
-        least, most = group["min"], group["max"]
-        size = str(least) if least == most else f"{least} to {most}"
-        yield group["name"], size, ", ".join(group["queues"]) or "-"
+def _size(group: dict[str, Any]) -> str:
+    return (
+        str(group["min"]) if group["min"] == group["max"] else f"{group['min']} to {group['max']}"
+    )
+
+
+_COLUMNS: Final[Columns[dict[str, Any]]] = (
+    Column("Group", lambda group: group["name"]),
+    Column("Workers", _size, right=True),
+    Column("Queues", lambda group: ", ".join(group["queues"]) or "-", truncate=True),
+)
 
 
 @click.command("scale", cls=CLICommand)

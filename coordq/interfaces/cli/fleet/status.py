@@ -12,8 +12,8 @@ from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
-from coordq.interfaces.cli.views.agents import PING_COLUMNS, ping_rows
-from coordq.interfaces.cli.views.fleet import FLEET_COLUMNS, fleet_fields, fleet_rows
+from coordq.interfaces.cli.views.agents import PING_COLUMNS
+from coordq.interfaces.cli.views.fleet import FLEET_COLUMNS, fleet_fields, least_healthy_first
 from coordq.interfaces.cli.views.table import print_fields, print_json, print_table, print_text
 
 SECTIONS: Final = {
@@ -67,7 +67,7 @@ def status_command(cli: GlobalOptions) -> None:
         return
     print_fields(fleet_fields(status))
     print_text("")
-    print_table(FLEET_COLUMNS, fleet_rows(status), empty="There are no workers.")
+    print_table(FLEET_COLUMNS, least_healthy_first(status.workers), empty="There are no workers.")
 
 
 @click.command("ping", cls=CLICommand)
@@ -78,7 +78,7 @@ def ping_command(cli: GlobalOptions, *, timeout: float) -> None:
     The exit code is 1 if a worker or one of its child processes does not reply.
     """
     pings = cli.client.fleet.ping(timeout)
-    cli.print_table(pings, PING_COLUMNS, ping_rows, empty="There are no agents: start a worker.")
+    cli.print_table(pings, PING_COLUMNS, empty="There are no agents: start a worker.")
     if any(ping.silent for ping in pings):
         raise click.exceptions.Exit(1)
 

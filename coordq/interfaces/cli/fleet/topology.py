@@ -9,12 +9,17 @@ import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.consensus_option import consensus_option
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import PAIR
 from coordq.interfaces.cli.shared_options import reason_option, user_name
-from coordq.interfaces.cli.views.table import print_fields, print_json, print_text
-from coordq.interfaces.cli.views.topology import diff_fields, print_drawing, version_fields
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    print_drawing,
+    print_fields,
+    print_json,
+    print_text,
+)
+from coordq.interfaces.cli.views.topology import diff_fields, draw, version_fields
 
 if TYPE_CHECKING:
     from coordq.fleet.topology.calls import TopologyVersion
@@ -131,7 +136,7 @@ def _print_diff(cli: GlobalOptions, diff: TopologyDiff) -> None:
     else:
         print_fields(diff_fields(diff))
     if diff.problems:
-        raise PartialFailure(1)
+        raise click.exceptions.Exit(1)
 
 
 @topology_command.command("show")
@@ -144,7 +149,7 @@ def topology_show(cli: GlobalOptions) -> None:
     print_fields(version_fields(shown))
     if shown.topology is not None:
         print_text("")
-        print_drawing(shown.topology)
+        print_drawing((branch, Cell(agent), note) for branch, agent, note in draw(shown.topology))
 
 
 @topology_command.command("clear")

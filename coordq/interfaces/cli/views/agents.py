@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from coordq.interfaces.cli.views.rates import duration_text, percent_text, rate_text
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.text_format import (
     format_age,
     format_number,
@@ -21,48 +20,36 @@ if TYPE_CHECKING:
     from coordq.work.worker.agent_stats import AgentStats
 
 STATE_STYLES: Final = {"hosted": "green", "external": "green", "offline": "yellow"}
-AGENT_COLUMNS: Final = (
-    Column("Agent"),
-    Column("Role", drop=2),
-    Column("State"),
-    Column("Load", right=True),
-    Column("Zone", drop=3),
-    Column("Capabilities", truncate=True),
+PING_COLUMNS: Final[Columns[AgentPing]] = (
+    Column("Agent", lambda ping: one_line(ping.name)),
+    Column("State", lambda ping: Cell(ping.state, STATE_STYLES[ping.state])),
+    Column("Replies", lambda ping: ping.replies, right=True),
+    Column("Fastest", lambda ping: duration_text(ping.best_ms), right=True),
+    Column("Slowest", lambda ping: duration_text(ping.worst_ms), right=True),
+    Column(
+        "No reply from",
+        lambda ping: Cell(
+            one_line(", ".join(ping.silent)) or "-", "bold red" if ping.silent else ""
+        ),
+        truncate=True,
+    ),
 )
-PING_COLUMNS: Final = (
-    Column("Agent"),
-    Column("State"),
-    Column("Replies", right=True),
-    Column("Fastest", right=True),
-    Column("Slowest", right=True),
-    Column("No reply from", truncate=True),
+STATS_COLUMNS: Final[Columns[AgentStats]] = (
+    Column("Agent", lambda one: one_line("(others)" if one.name == "*" else one.name)),
+    Column("Role", lambda one: one_line(", ".join(one.roles)) or "-", drop=1),
+    Column("Workers", lambda one: one.workers, right=True),
+    Column("Running", lambda one: one.running, right=True),
+    Column("Succeeded", lambda one: one.succeeded, right=True),
+    Column("Failed", lambda one: one.failed, right=True),
+    Column("Success", lambda one: percent_text(one.success_percent), right=True),
+    Column("Average", lambda one: duration_text(one.mean_ms), right=True),
+    Column(
+        "Last minute",
+        lambda one: rate_text(one.recent.ended_s) if one.recent else "-",
+        right=True,
+        drop=2,
+    ),
 )
-STATS_COLUMNS: Final = (
-    Column("Agent"),
-    Column("Role", drop=1),
-    Column("Workers", right=True),
-    Column("Running", right=True),
-    Column("Succeeded", right=True),
-    Column("Failed", right=True),
-    Column("Success", right=True),
-    Column("Average", right=True),
-    Column("Last minute", right=True, drop=2),
-)
-
-
-def agent_rows(views: Iterable[AgentView]) -> list[Row]:
-    """One row for each agent."""
-    return [
-        (
-            one_line(view.name),
-            one_line(view.role) or "-",
-            _state(view),
-            _load(view) or "-",
-            one_line(", ".join(view.zones)) or "-",
-            one_line(", ".join(sorted(view.capabilities))) or "-",
-        )
-        for view in views
-    ]
 
 
 def _state(view: AgentView) -> Cell:
@@ -75,6 +62,20 @@ def _state(view: AgentView) -> Cell:
 
 def _load(view: AgentView) -> str:
     return "" if view.state == "offline" else f"{view.load:.0%}"
+
+
+AGENT_COLUMNS: Final[Columns[AgentView]] = (
+    Column("Agent", lambda view: one_line(view.name)),
+    Column("Role", lambda view: one_line(view.role) or "-", drop=2),
+    Column("State", _state),
+    Column("Load", lambda view: _load(view) or "-", right=True),
+    Column("Zone", lambda view: one_line(", ".join(view.zones)) or "-", drop=3),
+    Column(
+        "Capabilities",
+        lambda view: one_line(", ".join(sorted(view.capabilities))) or "-",
+        truncate=True,
+    ),
+)
 
 
 def agent_fields(view: AgentView) -> Fields:
@@ -109,36 +110,3 @@ def agent_fields(view: AgentView) -> Fields:
     if view.version:
         fields.append(("version", f"{view.version}, of {format_time(view.changed_ms)}"))
     return [(name, value) for name, value in fields if value]
-
-
-def ping_rows(pings: Iterable[AgentPing]) -> list[Row]:
-    """One row for each agent."""
-    return [
-        (
-            one_line(ping.name),
-            Cell(ping.state, STATE_STYLES[ping.state]),
-            format_number(ping.replies),
-            duration_text(ping.best_ms),
-            duration_text(ping.worst_ms),
-            Cell(one_line(", ".join(ping.silent)) or "-", "bold red" if ping.silent else ""),
-        )
-        for ping in pings
-    ]
-
-
-def stats_rows(agents: Iterable[AgentStats]) -> list[Row]:
-    """One row for each agent."""
-    return [
-        (
-            one_line("(others)" if one.name == "*" else one.name),
-            one_line(", ".join(one.roles)) or "-",
-            format_number(one.workers),
-            format_number(one.running),
-            format_number(one.succeeded),
-            format_number(one.failed),
-            percent_text(one.success_percent),
-            duration_text(one.mean_ms),
-            "-" if one.recent is None else rate_text(one.recent.ended_s),
-        )
-        for one in agents
-    ]

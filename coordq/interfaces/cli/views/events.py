@@ -78,10 +78,6 @@ def sentence(event: Event) -> str:
     return one_line(describe(event) if describe is not None else event.detail)
 
 
-def _ready(event: Event) -> str:
-    return "enqueued, and ready" if event.version == 1 else "due: ready"
-
-
 def _by_worker(event: Event, text: str) -> str:
     """A run without an outcome. The detail of the event names the old fence and the worker."""
     found = FENCE_AND_WORKER.match(event.detail)
@@ -97,26 +93,10 @@ def _with_detail(event: Event, text: str) -> str:
     return f"{text}: {event.detail}" if event.detail else text
 
 
-def _failed(event: Event) -> str:
-    return _with_detail(event, "failed, now a dead letter")
-
-
 def _released(event: Event) -> str:
     if not event.detail:
         return "released by its worker, the attempt does not count: ready"
     return _by_worker(event, "released by {worker}, the attempt does not count: ready")
-
-
-def _lease_expired(event: Event) -> str:
-    return _by_worker(event, "taken back from {worker}, whose lease expired: ready")
-
-
-def _crashed(event: Event) -> str:
-    return _by_worker(event, "{worker} crashed while running it: ready, one more crash counted")
-
-
-def _stale_outcome(event: Event) -> str:
-    return f"refused a late outcome with the old fence {event.detail or '?'}"
 
 
 def _skipped(event: Event) -> str:
@@ -141,21 +121,27 @@ def _suspended(event: Event) -> str:
 
 
 _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
-    "ready": _ready,
+    "ready": lambda event: "enqueued, and ready" if event.version == 1 else "due: ready",
     "scheduled": lambda _: "enqueued for later",
     "running": lambda event: f"runs on {event.detail or 'a worker'}",
     "succeeded": lambda event: _with_detail(event, "done"),
-    "failed": _failed,
+    "failed": lambda event: _with_detail(event, "failed, now a dead letter"),
     "cancelled": lambda event: _with_detail(event, "cancelled"),
     "cancelling": lambda event: _with_detail(event, "cancellation requested from its worker"),
     "retrying": lambda event: _after_delay(event, "failed, retried"),
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
     "released": _released,
-    "crashed": _crashed,
-    "lease-expired": _lease_expired,
+    "crashed": lambda event: _by_worker(
+        event, "{worker} crashed while running it: ready, one more crash counted"
+    ),
+    "lease-expired": lambda event: _by_worker(
+        event, "taken back from {worker}, whose lease expired: ready"
+    ),
     "requeued": lambda _: "made ready again, with all its attempts",
-    "stale-outcome": _stale_outcome,
+    "stale-outcome": lambda event: (
+        f"refused a late outcome with the old fence {event.detail or '?'}"
+    ),
     "waiting": lambda _: "waits for the tasks that it depends on",
     "unblocked": lambda _: "the tasks that it depends on have ended",
     "skipped": _skipped,

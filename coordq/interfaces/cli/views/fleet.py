@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.untrusted_data import has_shape
 from coordq.interfaces.cli.views.rates import WORST_FIRST, health_text
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.tasks import HEALTH_STYLES
 from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerStatus
 
-FLEET_COLUMNS: Final = (
-    Column("Worker"),
-    Column("Zone", drop=1),
-    Column("Health"),
-    Column("Silent", right=True),
-    Column("Phi", right=True, drop=3),
-    Column("Heartbeat", right=True, drop=4),
-    Column("Incarnation", right=True, drop=2),
+FLEET_COLUMNS: Final[Columns[WorkerStatus]] = (
+    Column("Worker", lambda worker: worker.name),
+    Column("Zone", lambda worker: one_line(worker.zone), drop=1),
+    Column("Health", lambda worker: Cell(worker.health.value, HEALTH_STYLES[worker.health.value])),
+    Column("Silent", lambda worker: format_duration(worker.silence_ms), right=True),
+    Column("Phi", lambda worker: f"{worker.phi:.1f}", right=True, drop=3),
+    Column("Heartbeat", lambda worker: format_duration(worker.beat_ms), right=True, drop=4),
+    Column("Incarnation", lambda worker: str(worker.incarnation), right=True, drop=2),
 )
 
 
@@ -90,22 +91,8 @@ def _group(group: dict[str, Any]) -> str:
     return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"
 
 
-def fleet_rows(status: FleetStatus) -> list[Row]:
-    """One row for each worker, the least healthy first."""
-    ordered = sorted(
-        status.workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
-    )
-    return [_row(worker) for worker in ordered]
-
-
-def _row(worker: WorkerStatus) -> Row:
-    health = worker.health.value
-    return (
-        worker.name,
-        one_line(worker.zone),
-        Cell(health, HEALTH_STYLES[health]),
-        format_duration(worker.silence_ms),
-        f"{worker.phi:.1f}",
-        format_duration(worker.beat_ms),
-        str(worker.incarnation),
+def least_healthy_first(workers: Iterable[WorkerStatus]) -> list[WorkerStatus]:
+    """The workers in the order of the table."""
+    return sorted(
+        workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
     )

@@ -2,63 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
+    Columns,
     Fields,
-    Row,
-    on_terminal,
-    print_rich,
-    print_text,
+    print_drawing,
 )
 from coordq.interfaces.cli.views.tasks import note, state_cell
 from coordq.interfaces.cli.views.text_format import format_age, format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.work.flows.status.view import FlowView, StepView
-
-FLOW_COLUMNS: Final = (
-    Column("ID"),
-    Column("State"),
-    Column("Name", drop=1),
-    Column("Ended", right=True),
-    Column("Failed", right=True, drop=4),
-    Column("Skipped", right=True, drop=6),
-    Column("Created", drop=5),
-    Column("Duration", right=True, drop=3),
-    Column("Description", truncate=True, drop=2),
-)
-STEP_COLUMNS: Final = (
-    Column("Step"),
-    Column("State"),
-    Column("ID"),
-    Column("Task", drop=2),
-    Column("In state", right=True, drop=3),
-    Column("Note", truncate=True, drop=1),
-)
-
-
-def flow_rows(flows: Iterable[FlowView]) -> list[Row]:
-    """One row for each flow."""
-    return [
-        (
-            flow.id,
-            state_cell(flow.state),
-            flow.name,
-            f"{format_number(flow.total - flow.left)}/{format_number(flow.total)}",
-            Cell(format_number(flow.failed), "red" if flow.failed > flow.handled else ""),
-            format_number(flow.skipped),
-            format_time(flow.created_ms),
-            _duration(flow),
-            one_line(str(flow.about.get("description", ""))),
-        )
-        for flow in flows
-    ]
 
 
 def flow_fields(flow: FlowView) -> Fields:
@@ -101,22 +59,43 @@ def _duration(flow: FlowView) -> str:
     return format_age(flow.started_ms, flow.ended_ms or None)
 
 
-def step_rows(steps: Iterable[StepView]) -> list[Row]:
-    """One row for each step."""
-    now = redis_now_ms()
-    return [
-        (
-            one_line(step.key),
-            state_cell(step.state),
-            step.id,
-            step.name,
-            format_age(step.since_ms, now),
-            f"coordq approve {step.id}"
-            if step.state == "suspended" and step.kind == "approval"
-            else note(step.error, None if step.ended else step.worker),
-        )
-        for step in steps
-    ]
+FLOW_COLUMNS: Final[Columns[FlowView]] = (
+    Column("ID", lambda flow: flow.id),
+    Column("State", lambda flow: state_cell(flow.state)),
+    Column("Name", lambda flow: flow.name, drop=1),
+    Column("Ended", lambda flow: f"{flow.total - flow.left:,}/{flow.total:,}", right=True),
+    Column(
+        "Failed",
+        lambda flow: Cell(f"{flow.failed:,}", "red" if flow.failed > flow.handled else ""),
+        right=True,
+        drop=4,
+    ),
+    Column("Skipped", lambda flow: flow.skipped, right=True, drop=6),
+    Column("Created", lambda flow: format_time(flow.created_ms), drop=5),
+    Column("Duration", _duration, right=True, drop=3),
+    Column(
+        "Description",
+        lambda flow: one_line(str(flow.about.get("description", ""))),
+        truncate=True,
+        drop=2,
+    ),
+)
+
+
+def _step_note(step: StepView) -> str:
+    if step.state == "suspended" and step.kind == "approval":
+        return f"coordq approve {step.id}"
+    return note(step.error, None if step.ended else step.worker)
+
+
+STEP_COLUMNS: Final[Columns[StepView]] = (
+    Column("Step", lambda step: one_line(step.key)),
+    Column("State", lambda step: state_cell(step.state)),
+    Column("ID", lambda step: step.id),
+    Column("Task", lambda step: step.name, drop=2),
+    Column("In state", lambda step: format_age(step.since_ms), right=True, drop=3),
+    Column("Note", _step_note, truncate=True, drop=1),
+)
 
 
 def steps_needing_attention(flow: FlowView) -> list[StepView]:
@@ -129,19 +108,11 @@ def print_tree(flow: FlowView) -> None:
     from coordq.work.flows.render.graph import graph_of_view
     from coordq.work.flows.render.text import rows
 
-    lines = rows(graph_of_view(flow))
-    if not on_terminal():
-        for line in lines:
-            print_text(str(line))
-        return
-    from rich.console import Group
-
-    from coordq.interfaces.cli.views.console import styled
-
-    drawn = (
-        styled(line.branches, "dim")
-        + styled(f"{line.sign} {line.text}", state_cell(line.state).style)
-        + styled(f"  {line.note}" if line.note else "", "dim")
-        for line in lines
+    print_drawing(
+        (
+            line.branches,
+            Cell(f"{line.sign} {line.text}".lstrip(), state_cell(line.state).style),
+            line.note,
+        )
+        for line in rows(graph_of_view(flow))
     )
-    print_rich(Group(*drawn))

@@ -13,7 +13,7 @@ from math import ceil
 from threading import Event as Pause
 from typing import TYPE_CHECKING, Final
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
@@ -25,11 +25,8 @@ from coordq.interfaces.cli.views.table import on_terminal, print_table, table
 from coordq.interfaces.cli.views.tasks import (
     QUEUE_COLUMNS,
     TASK_COLUMNS,
-    WORKER_COLUMNS,
-    queue_rows,
     summary_line,
-    task_rows,
-    worker_rows,
+    worker_columns,
 )
 from coordq.interfaces.cli.views.text_format import format_number
 
@@ -70,15 +67,14 @@ class TerminalDashboard:
             self._throughput(),
         ]
         if stats.queues:
-            parts += [styled(), table(QUEUE_COLUMNS, queue_rows(stats.queues))]
+            parts += [styled(), table(QUEUE_COLUMNS, stats.queues)]
         if stats.workers:
-            rows = worker_rows(stats.workers, worker_notes(fleet))
-            parts += [styled(), table(WORKER_COLUMNS, rows)]
+            parts += [styled(), table(worker_columns(worker_notes(fleet)), stats.workers)]
         if dead:
             parts += [
                 styled(),
                 styled("Last dead letters", style="bold"),
-                table(TASK_COLUMNS, task_rows(dead)),
+                table(TASK_COLUMNS, dead),
             ]
         return Group(*parts)
 
@@ -102,11 +98,6 @@ def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
     bars, top = (_ASCII_BARS if ascii_only else _BARS), max(numbers, default=0)
     steps = len(bars) - 1
     return "".join(bars[ceil(number / top * steps) if top else 0] for number in numbers)
-
-
-def console() -> Console:
-    """The console for live views."""
-    return EscapingConsole()
 
 
 @contextmanager
@@ -134,15 +125,15 @@ def watch(draw: Callable[[], RenderableType], *, every_s: float, screen: bool = 
     """Redraw a view until somebody presses q or Ctrl-C."""
     with (
         keys_pressed() as key,
-        Live(draw(), console=console(), screen=screen, auto_refresh=False) as live,
+        Live(draw(), console=EscapingConsole(), screen=screen, auto_refresh=False) as live,
     ):
         while key(every_s) not in QUIT_KEYS:
             live.update(draw(), refresh=True)
 
 
-def watch_tasks(get_tasks: Callable[[], list[Task]], *, every_s: float = 1.0) -> None:
+def watch_tasks(get_tasks: Callable[[], list[Task]]) -> None:
     """Show a live table of tasks; print it once without a terminal."""
     if not on_terminal():
-        print_table(TASK_COLUMNS, task_rows(get_tasks()))
+        print_table(TASK_COLUMNS, get_tasks())
         return
-    watch(lambda: table(TASK_COLUMNS, task_rows(get_tasks())), every_s=every_s)
+    watch(lambda: table(TASK_COLUMNS, get_tasks()), every_s=1.0)

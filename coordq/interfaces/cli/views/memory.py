@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.interfaces.cli.views.table import Column, Fields, Row, print_block, print_fields
+from coordq.interfaces.cli.views.table import (
+    Column,
+    Columns,
+    Fields,
+    print_block,
+    print_fields,
+)
 from coordq.interfaces.cli.views.text_format import format_age, format_time, one_line, value_text
 
 if TYPE_CHECKING:
     from coordq.coordination.memory.model import MemoryEntry
 
-COLUMNS: Final = (
-    Column("ID"),
-    Column("Type", drop=1),
-    Column("Tier", drop=2),
-    Column("Age", right=True, drop=3),
-    Column("Content"),
+COLUMNS: Final[Columns[MemoryEntry]] = (
+    Column("ID", lambda entry: entry.id),
+    Column("Type", lambda entry: entry.type, drop=1),
+    Column("Tier", lambda entry: entry.tier, drop=2),
+    Column("Age", lambda entry: format_age(entry.created_us // 1000), right=True, drop=3),
+    Column("Content", lambda entry: one_line(entry.content)),
 )
-
-
-def entry_rows(entries: Iterable[MemoryEntry]) -> Iterator[Row]:
-    """One row of `COLUMNS` for each entry."""
-    for entry in entries:
-        age = format_age(entry.created_us // 1000)
-        yield entry.id, entry.type, entry.tier, age, one_line(entry.content)
 
 
 def print_entry(entry: MemoryEntry, explanation: str) -> None:

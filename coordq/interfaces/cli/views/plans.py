@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
-from coordq.interfaces.cli.views.table import Column, Fields, Row
+from coordq.interfaces.cli.views.table import Column, Columns, Fields
 from coordq.interfaces.cli.views.text_format import format_size, format_time, json_text, one_line
 
 if TYPE_CHECKING:
@@ -15,33 +15,39 @@ if TYPE_CHECKING:
     from coordq.coordination.plans.model import PlanChange, PlanConflict
     from coordq.coordination.plans.progress import PlanMilestone, PlanProgress
 
-PLAN_COLUMNS: Final = (Column("Plan"), Column("Updated"), Column("Size", right=True))
-ITEM_COLUMNS: Final = (
-    Column("Item"),
-    Column("Status"),
-    Column("Progress", right=True),
-    Column("Assignee", truncate=True),
-    Column("Priority", drop=2),
-    Column("Estimate", right=True, drop=1),
-    Column("Labels", truncate=True, drop=3),
-    Column("Title", truncate=True),
+PLAN_COLUMNS: Final[Columns[PlanInfo]] = (
+    Column("Plan", lambda plan: plan.name),
+    Column("Updated", lambda plan: format_time(plan.updated_ms)),
+    Column("Size", lambda plan: format_size(plan.stored_bytes), right=True),
 )
-CHANGE_COLUMNS: Final = (
-    Column("Time", drop=1),
-    Column("By", truncate=True),
-    Column("Item"),
-    Column("Field"),
-    Column("Action"),
-    Column("Value", truncate=True),
+ITEM_COLUMNS: Final[Columns[PlanItem]] = (
+    Column("Item", lambda item: item.id),
+    Column("Status", lambda item: f"{item.status} (stale)" if item.stale else item.status),
+    Column("Progress", lambda item: f"{item.progress:g} %", right=True),
+    Column("Assignee", lambda item: _text(item.assignee), truncate=True),
+    Column("Priority", lambda item: _text(item.priority), drop=2),
+    Column(
+        "Estimate", lambda item: _field_text("estimate", item.estimate or None), right=True, drop=1
+    ),
+    Column("Labels", lambda item: ", ".join(sorted(item.labels)), truncate=True, drop=3),
+    Column("Title", lambda item: _text(item.title), truncate=True),
 )
-CONFLICT_COLUMNS: Final = (
-    Column("Time", drop=1),
-    Column("Kind"),
-    Column("Item"),
-    Column("Field"),
-    Column("Kept", truncate=True),
-    Column("Lost", truncate=True),
-    Column("Other", truncate=True),
+CHANGE_COLUMNS: Final[Columns[PlanChange]] = (
+    Column("Time", lambda change: format_time(change.at_ms), drop=1),
+    Column("By", lambda change: _text(change.by), truncate=True),
+    Column("Item", lambda change: _text(change.item)),
+    Column("Field", lambda change: _text(change.field)),
+    Column("Action", lambda change: _text(change.action)),
+    Column("Value", lambda change: _field_text(change.field, change.value), truncate=True),
+)
+CONFLICT_COLUMNS: Final[Columns[PlanConflict]] = (
+    Column("Time", lambda one: format_time(one.at_ms), drop=1),
+    Column("Kind", lambda one: _text(one.kind)),
+    Column("Item", lambda one: _text(one.item)),
+    Column("Field", lambda one: _text(one.field)),
+    Column("Kept", lambda one: _side(one.kind, one.kept, one.kept_by), truncate=True),
+    Column("Lost", lambda one: _side(one.kind, one.lost, one.lost_by), truncate=True),
+    Column("Other", lambda one: _text(one.other), truncate=True),
 )
 
 
@@ -53,26 +59,6 @@ def _field_text(field: str, value: Any) -> str:
     if field == "estimate" and isinstance(value, int | float):
         return format_duration(value * 1000)
     return _text(value)
-
-
-def plan_rows(plans: Iterable[PlanInfo]) -> Iterable[Row]:
-    """One row for each plan."""
-    return [(one.name, format_time(one.updated_ms), format_size(one.stored_bytes)) for one in plans]
-
-
-def item_rows(items: Iterable[PlanItem]) -> Iterable[Row]:
-    """One row for each item."""
-    for item in items:
-        yield (
-            item.id,
-            f"{item.status} (stale)" if item.stale else item.status,
-            f"{item.progress:g} %",
-            _text(item.assignee),
-            _text(item.priority),
-            format_duration(item.estimate * 1000) if item.estimate else "",
-            ", ".join(sorted(item.labels)),
-            _text(item.title),
-        )
 
 
 def item_fields(item: Mapping[str, Any]) -> Fields:
@@ -101,18 +87,8 @@ def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:
         yield from (f"  {reason}" for reason in one.reasons)
 
 
-def change_row(change: PlanChange) -> tuple[str, ...]:
-    """The row of one change."""
-    values = (change.by, change.item, change.field, change.action)
-    return (format_time(change.at_ms), *map(_text, values), _field_text(change.field, change.value))
-
-
-def conflict_rows(conflicts: Iterable[PlanConflict]) -> Iterable[Row]:
-    """One row for each conflict."""
-    for one in conflicts:
-        nothing = "removed" if one.kind in ("concurrent-write", "not-repeated") else ""
-        sides = ((one.kept, one.kept_by), (one.lost, one.lost_by))
-        texts = ((nothing if value is None else _text(value), by) for value, by in sides)
-        kept, lost = (f"{text} ({by})" if by else text for text, by in texts)
-        values = (one.kind, one.item, one.field, kept, lost, one.other)
-        yield (format_time(one.at_ms), *map(_text, values))
+def _side(kind: str, value: Any, by: str | None) -> str:
+    """The value that a conflict kept or lost, with its author."""
+    is_removed = value is None and kind in ("concurrent-write", "not-repeated")
+    text = "removed" if is_removed else _text(value)
+    return f"{text} ({by})" if by else text

@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields, print_table
 from coordq.interfaces.cli.views.tasks import state_cell
 from coordq.interfaces.cli.views.text_format import format_number, format_time, json_text, one_line
 
 if TYPE_CHECKING:
-    from coordq.work.schedules.calls import ScheduleView
+    from coordq.work.schedules.calls import ScheduleRun, ScheduleView
     from coordq.work.schedules.model import Schedule
 
-SCHEDULE_COLUMNS: Final = (
-    Column("Schedule"),
-    Column("Task", drop=4),
-    Column("When", truncate=True),
-    Column("Next", drop=1),
-    Column("Last", drop=2),
-    Column("Runs", right=True, drop=5),
-    Column("Skipped", right=True, drop=6),
-    Column("State", drop=3),
-)
-RUN_COLUMNS: Final = (
-    Column("ID"),
-    Column("Scheduled for"),
-    Column("Enqueued", drop=1),
-    Column("State"),
-)
 _STYLES: Final = {"paused": "yellow", "unreadable": "bold red", "over": "dim"}
+SCHEDULE_COLUMNS: Final[Columns[ScheduleView]] = (
+    Column("Schedule", lambda view: view.name),
+    Column("Task", lambda view: view.schedule.task, drop=4),
+    Column("When", lambda view: when(view.schedule), truncate=True),
+    Column("Next", lambda view: _local_time(view, view.next_ms) or "-", drop=1),
+    Column("Last", lambda view: _local_time(view, view.last_ms) or "-", drop=2),
+    Column("Runs", lambda view: view.fired, right=True, drop=5),
+    Column("Skipped", lambda view: view.skipped + view.missed_occurrences, right=True, drop=6),
+    Column("State", lambda view: Cell(view.state, _STYLES.get(view.state, "")), drop=3),
+)
 
 
 def when(schedule: Schedule) -> str:
@@ -44,23 +38,6 @@ def when(schedule: Schedule) -> str:
 
     text = CronSim(schedule.cron, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
     return f"{text}, {schedule.tz}"
-
-
-def schedule_rows(views: Iterable[ScheduleView]) -> list[Row]:
-    """One row for each schedule."""
-    return [
-        (
-            view.name,
-            view.schedule.task,
-            when(view.schedule),
-            _local_time(view, view.next_ms) or "-",
-            _local_time(view, view.last_ms) or "-",
-            format_number(view.fired),
-            format_number(view.skipped + view.missed_occurrences),
-            Cell(view.state, _STYLES.get(view.state, "")),
-        )
-        for view in views
-    ]
 
 
 def _local_time(view: ScheduleView, ms: int | None) -> str:
@@ -99,14 +76,12 @@ def schedule_fields(view: ScheduleView, next_runs: Sequence[datetime]) -> Fields
     return fields + [(label, one.isoformat(" ", "seconds")) for one in next_runs]
 
 
-def run_rows(view: ScheduleView) -> list[Row]:
-    """One row for each of the last runs."""
-    return [
-        (
-            run.id,
-            _local_time(view, run.slot_ms) if run.slot_ms else "by hand",
-            format_time(run.enqueued_ms),
-            state_cell(run.state.value if run.state else "gone"),
-        )
-        for run in view.runs
-    ]
+def print_runs(view: ScheduleView) -> None:
+    """Print a table of the last runs."""
+    columns: Columns[ScheduleRun] = (
+        Column("ID", lambda run: run.id),
+        Column("Scheduled for", lambda run: _local_time(view, run.slot_ms or None) or "by hand"),
+        Column("Enqueued", lambda run: format_time(run.enqueued_ms), drop=1),
+        Column("State", lambda run: state_cell(run.state.value if run.state else "gone")),
+    )
+    print_table(columns, view.runs)

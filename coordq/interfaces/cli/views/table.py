@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from shutil import get_terminal_size
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordq.base.terminal import Line, printable, write_lines
-from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.cli.views.text_format import format_number, json_text
 
+T = TypeVar("T")
 GAP: Final = 2
 TRUNCATED_WIDTH_MIN: Final = 12
 SHORT_TEXT_MAX: Final = 26
@@ -26,10 +27,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class Column(Generic[T]):
     """A column of a table, and what happens to it when the terminal is too narrow."""
 
     title: str
+    value: Callable[[T], str | int | Cell]
+    """Makes the cell of an item. A number is shown with separated thousands."""
     right: bool = False
     """Whether it is aligned to the right."""
     drop: int = 0
@@ -48,9 +51,14 @@ class Cell:
     style: str = ""
 
 
-Row = Sequence[str | Cell]
+Columns = Sequence[Column[T]]
 Fields = list[tuple[str, str | Cell]]
 """Names and values."""
+
+
+def failure_count(amount: int) -> Cell:
+    """A number that is red unless it is 0."""
+    return Cell(format_number(amount), "red" if amount else "")
 
 
 def on_terminal() -> bool:
@@ -73,13 +81,13 @@ def print_json_line(value: Any) -> None:
     print_text(json_text(value))
 
 
-def print_table(columns: Sequence[Column], rows: Iterable[Row], *, empty: str = "") -> None:
+def print_table(columns: Columns[T], items: Iterable[T], *, empty: str = "") -> None:
     """Print a table. On a terminal, print `empty` to stderr when there are no rows."""
-    listed = list(rows)
+    listed = list(items)
     if not on_terminal():
         print_text(tuple(column.title.lower() for column in columns))
-        for row in listed:
-            print_text(tuple(_plain(cell) for cell in row))
+        for item in listed:
+            print_text(tuple(map(_plain, _cells(columns, item))))
     elif listed:
         print_rich(table(columns, listed))
     elif empty:
@@ -107,6 +115,20 @@ def print_block(title: str, text: str) -> None:
         print_text(f"  {line}")
 
 
+def print_drawing(lines: Iterable[tuple[str, Cell, str]]) -> None:
+    """Print the lines of a drawing, such as a tree: each has branches, a name and a note."""
+    for branches, name, note in lines:
+        after = f"  {note}" if note else ""
+        if on_terminal():
+            from coordq.interfaces.cli.views.console import styled
+
+            print_rich(
+                styled(branches, "dim") + styled(name.text, name.style) + styled(after, "dim")
+            )
+        else:
+            print_text(f"{branches}{name.text}{after}")
+
+
 def print_rich(renderable: RenderableType) -> None:
     """Print an object of the library rich."""
     from coordq.interfaces.cli.views.console import EscapingConsole
@@ -114,11 +136,11 @@ def print_rich(renderable: RenderableType) -> None:
     EscapingConsole().print(renderable)
 
 
-def table(columns: Sequence[Column], rows: Iterable[Row]) -> Table:
+def table(columns: Columns[T], items: Iterable[T]) -> Table:
     """A table for rich. It has no borders, so that people can copy from it."""
     from rich.cells import cell_len
 
-    listed = list(rows)
+    listed = [_cells(columns, item) for item in items]
     space = get_terminal_size().columns
     lengths = [[cell_len(_shown(row[at])) for row in listed] for at in range(len(columns))]
     widths = column_widths(columns, lengths, space)
@@ -139,7 +161,7 @@ def table(columns: Sequence[Column], rows: Iterable[Row]) -> Table:
 
 
 def column_widths(
-    columns: Sequence[Column], lengths: Sequence[Sequence[int]], space: int
+    columns: Columns[T], lengths: Sequence[Sequence[int]], space: int
 ) -> dict[int, int]:
     """The widths of the shown columns by index. lengths: of the cells of each column.
 
@@ -163,7 +185,12 @@ def column_widths(
     return widths
 
 
-def _width(column: Column, lengths: Sequence[int]) -> int:
+def _cells(columns: Columns[T], item: T) -> list[str | Cell]:
+    values = (column.value(item) for column in columns)
+    return [format_number(one) if isinstance(one, int) else one for one in values]
+
+
+def _width(column: Column[T], lengths: Sequence[int]) -> int:
     """The smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
@@ -188,7 +215,7 @@ def _shown(cell: str | Cell) -> str:
     return text if len(text) <= CELL_MAX else text[: CELL_MAX - 1] + "…"
 
 
-def fitting_columns(columns: Sequence[Column], widths: Sequence[int], space: int) -> list[int]:
+def fitting_columns(columns: Columns[T], widths: Sequence[int], space: int) -> list[int]:
     """Indexes of the columns that fit into `space` characters."""
     kept = list(range(len(columns)))
     while sum(widths[at] + GAP for at in kept) - GAP > space:

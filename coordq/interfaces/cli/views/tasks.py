@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.views.events import STYLES, sentence
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields, failure_count
 from coordq.interfaces.cli.views.text_format import (
     format_age,
     format_number,
@@ -29,39 +27,10 @@ if TYPE_CHECKING:
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
     from coordq.work.tasks.spec import TaskSpec
 
-TASK_COLUMNS: Final = (
-    Column("ID", short_max=36),  # RQ's ids are UUIDs
-    Column("State"),
-    Column("Name", drop=1),
-    Column("Queue", drop=4),
-    Column("Priority", drop=6),
-    Column("Attempt", right=True, drop=5),
-    Column("In state", right=True, drop=3),
-    Column("Note", truncate=True, drop=2),
-)
-
 
 def state_cell(state: str) -> Cell:
     """A state or kind of event in its colour."""
     return Cell(state, STYLES.get(state, ""))
-
-
-def task_rows(tasks: Iterable[Task]) -> list[Row]:
-    """One row for each task."""
-    now = redis_now_ms()
-    return [
-        (
-            task.id,
-            state_cell(task.state.value),
-            task.name,
-            task.queue,
-            task.priority,
-            f"{task.attempt}/{task.max_attempts}",
-            format_age(task.since_ms, now),
-            _task_note(task),
-        )
-        for task in tasks
-    ]
 
 
 def _task_note(task: Task) -> str:
@@ -72,6 +41,18 @@ def _task_note(task: Task) -> str:
     if not is_job(task):
         return text
     return one_line(f"{(task.args or {}).get('description', '')} {text}")
+
+
+TASK_COLUMNS: Final[Columns[Task]] = (
+    Column("ID", lambda task: task.id, short_max=36),  # RQ's ids are UUIDs
+    Column("State", lambda task: state_cell(task.state.value)),
+    Column("Name", lambda task: task.name, drop=1),
+    Column("Queue", lambda task: task.queue, drop=4),
+    Column("Priority", lambda task: task.priority, drop=6),
+    Column("Attempt", lambda task: f"{task.attempt}/{task.max_attempts}", right=True, drop=5),
+    Column("In state", lambda task: format_age(task.since_ms), right=True, drop=3),
+    Column("Note", _task_note, truncate=True, drop=2),
+)
 
 
 def note(error: dict[str, Any] | None, worker: str | None) -> str:
@@ -152,41 +133,6 @@ def progress_line(progress_json: dict[str, Any] | None) -> str:
     return "; ".join((text, *more))
 
 
-QUEUE_COLUMNS: Final = (
-    Column("Queue"),
-    Column("Ready", right=True),
-    Column("Scheduled", right=True, drop=4),
-    Column("Running", right=True),
-    Column("Oldest", right=True, drop=1),
-    Column("Succeeded", right=True, drop=3),
-    Column("Failed", right=True, drop=2),
-    Column("Retried", right=True, drop=7),
-    Column("Leases expired", right=True, drop=8),
-    Column("Size", right=True, drop=6),
-    Column("Settings", drop=5, truncate=True),
-)
-
-
-def queue_rows(queues: Iterable[Queue]) -> list[Row]:
-    """One row for each queue."""
-    return [
-        (
-            queue.name,
-            format_number(queue.ready),
-            format_number(queue.scheduled),
-            format_number(queue.running),
-            _duration(queue.oldest_ready_ms) or "-",
-            format_number(queue.succeeded),
-            Cell(format_number(queue.failed), "red" if queue.failed else ""),
-            format_number(queue.retried),
-            format_number(queue.reclaimed),
-            format_size(queue.bytes),
-            _queue_settings(queue),
-        )
-        for queue in queues
-    ]
-
-
 def _queue_settings(queue: Queue) -> Cell:
     words = []
     if queue.paused:
@@ -198,6 +144,21 @@ def _queue_settings(queue: Queue) -> Cell:
     if queue.max_bytes:
         words.append(f"max {format_size(queue.max_bytes)}")
     return Cell(", ".join(words), "yellow" if queue.paused else "")
+
+
+QUEUE_COLUMNS: Final[Columns[Queue]] = (
+    Column("Queue", lambda queue: queue.name),
+    Column("Ready", lambda queue: queue.ready, right=True),
+    Column("Scheduled", lambda queue: queue.scheduled, right=True, drop=4),
+    Column("Running", lambda queue: queue.running, right=True),
+    Column("Oldest", lambda queue: _duration(queue.oldest_ready_ms) or "-", right=True, drop=1),
+    Column("Succeeded", lambda queue: queue.succeeded, right=True, drop=3),
+    Column("Failed", lambda queue: failure_count(queue.failed), right=True, drop=2),
+    Column("Retried", lambda queue: queue.retried, right=True, drop=7),
+    Column("Leases expired", lambda queue: queue.reclaimed, right=True, drop=8),
+    Column("Size", lambda queue: format_size(queue.bytes), right=True, drop=6),
+    Column("Settings", _queue_settings, drop=5, truncate=True),
+)
 
 
 QUEUE_COUNTERS: Final[dict[str, Callable[[Queue], int]]] = {
@@ -229,19 +190,6 @@ def queue_fields(queue: Queue) -> Fields:
     ]
 
 
-WORKER_COLUMNS: Final = (
-    Column("Worker"),
-    Column("State"),
-    Column("Health", drop=3),
-    Column("Busy", right=True),
-    Column("Slots", right=True, drop=2),
-    Column("Overhead", right=True, drop=4),
-    Column("Children", right=True, drop=8),
-    Column("Heartbeat", right=True, drop=7),
-    Column("Zone", drop=6),
-    Column("Queues", drop=1, truncate=True),
-    Column("Agents", drop=5, truncate=True),
-)
 HEALTH_STYLES: Final = {
     "healthy": "green",
     "suspect": "yellow",
@@ -252,31 +200,33 @@ HEALTH_STYLES: Final = {
 }
 
 
-def worker_rows(
-    workers: Iterable[WorkerView], notes: Mapping[str, tuple[str, str]] = MappingProxyType({})
-) -> list[Row]:
-    """One row for each worker. notes: health and overhead by worker, as far as they are known."""
-    rows: list[Row] = []
-    for worker in workers:
-        info = worker.info
-        state = str(info.get("state", "running"))
-        health, overhead = notes.get(worker.name, ("-", "-"))
-        rows.append(
-            (
-                worker.name,
-                Cell(state, "green" if state == "running" else "yellow"),
-                Cell(health, HEALTH_STYLES.get(health, "")),
-                format_number(_number(info.get("running"))),
-                format_number(_slots(info)),
-                overhead,
-                format_number(len(_list(info.get("children")))),
-                f"{format_duration(worker.heartbeat_age_ms)} ago",
-                one_line(str(info.get("zone") or "-")),
-                _names(_list(info.get("queues"))),
-                _names([_agent(one) for one in _list(info.get("agents"))]),
-            )
-        )
-    return rows
+def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
+    """The table of workers. notes: health and overhead by worker, as far as they are known."""
+
+    def health(worker: WorkerView) -> Cell:
+        text = notes.get(worker.name, ("-", "-"))[0]
+        return Cell(text, HEALTH_STYLES.get(text, ""))
+
+    return (
+        Column("Worker", lambda one: one.name),
+        Column("State", _worker_state),
+        Column("Health", health, drop=3),
+        Column("Busy", lambda one: format_number(_number(one.info.get("running"))), right=True),
+        Column("Slots", lambda one: format_number(_slots(one.info)), right=True, drop=2),
+        Column("Overhead", lambda one: notes.get(one.name, ("-", "-"))[1], right=True, drop=4),
+        Column("Children", lambda one: len(_list(one.info.get("children"))), right=True, drop=8),
+        Column(
+            "Heartbeat", lambda one: f"{_duration(one.heartbeat_age_ms)} ago", right=True, drop=7
+        ),
+        Column("Zone", lambda one: one_line(str(one.info.get("zone") or "-")), drop=6),
+        Column("Queues", lambda one: _names(one.info.get("queues")), drop=1, truncate=True),
+        Column("Agents", lambda one: _names(one.info.get("agents")), drop=5, truncate=True),
+    )
+
+
+def _worker_state(worker: WorkerView) -> Cell:
+    state = str(worker.info.get("state", "running"))
+    return Cell(state, "green" if state == "running" else "yellow")
 
 
 def _slots(info: dict[str, Any]) -> float:
@@ -293,12 +243,10 @@ def _list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
-def _agent(value: Any) -> str:
-    return str(value.get("name", "?")) if isinstance(value, dict) else str(value)
-
-
-def _names(names: Sequence[Any]) -> str:
-    return one_line(",".join(str(name) for name in names)) or "-"
+def _names(listed: Any) -> str:
+    """The names in a list of names, or of objects that have one."""
+    names = (one.get("name", "?") if isinstance(one, dict) else one for one in _list(listed))
+    return one_line(",".join(map(str, names))) or "-"
 
 
 def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:
@@ -307,12 +255,10 @@ def event_columns(event: Event, *, with_date: bool) -> tuple[str, ...]:
     return (time, event.kind, event.subject, event.name, event.queue, sentence(event))
 
 
-AUDIT_COLUMNS: Final = (Column("Subject"), Column("Problem", truncate=True))
-
-
-def audit_rows(findings: Iterable[AuditFinding]) -> list[Row]:
-    """One row for each problem."""
-    return [(one_line(one.subject), one_line(one.problem)) for one in findings]
+AUDIT_COLUMNS: Final[Columns[AuditFinding]] = (
+    Column("Subject", lambda one: one_line(one.subject)),
+    Column("Problem", lambda one: one_line(one.problem), truncate=True),
+)
 
 
 def summary_line(stats: NamespaceStats) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names
-from coordq.interfaces.cli.views.table import Cell, Fields, on_terminal, print_rich, print_text
+from coordq.interfaces.cli.views.table import Cell, Fields
 from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
 
 if TYPE_CHECKING:
@@ -98,24 +98,6 @@ def _graph(topology: Topology) -> Iterator[Line]:
     width = max((len(one) for one in topology.members), default=0)
     for one, others in peers.items():
         yield "", one.ljust(width), f"{arrow}{join_names(others, NAMES_SHOWN)}" if others else ""
-
-
-def print_drawing(topology: Topology) -> None:
-    """Print the drawing of a topology."""
-    lines = draw(topology)
-    if not on_terminal():
-        for branch, agent, note in lines:
-            print_text(f"{branch}{agent}{'  ' + note if note else ''}")
-        return
-    from rich.console import Group
-
-    from coordq.interfaces.cli.views.console import styled
-
-    drawn = (
-        styled(branch, "dim") + styled(agent) + styled(f"  {note}", "dim")
-        for branch, agent, note in lines
-    )
-    print_rich(Group(*drawn))
 
 
 # -- fields ----------------------------------------------------------------------------------------

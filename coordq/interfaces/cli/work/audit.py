@@ -8,10 +8,9 @@ import click
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLICommand, option
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_json, print_table, print_text
-from coordq.interfaces.cli.views.tasks import AUDIT_COLUMNS, audit_rows
+from coordq.interfaces.cli.views.tasks import AUDIT_COLUMNS
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -37,7 +36,7 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
         )
     else:
         if findings:
-            print_table(AUDIT_COLUMNS, audit_rows(findings))
+            print_table(AUDIT_COLUMNS, findings)
         problems = pluralize(len(findings), "problem")
         result = "no problems" if not findings else f"{problems}, now repaired"
         if findings and not repair:
@@ -50,7 +49,7 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
                 err=True,
             )
     if findings and not repair:
-        raise PartialFailure(1)
+        raise click.exceptions.Exit(1)
 
 
 def _audit(client: Client, *, repair: bool) -> list[AuditReport]:

@@ -9,9 +9,9 @@ import click
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
-from coordq.interfaces.cli.fleet.bus.message_body import read_text
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import read_input
 
 _EXAMPLE: Final = """\b
 Example:
@@ -132,7 +132,7 @@ def finish_command(
 
 
 def _read_result(given: str) -> Any:
-    text = read_text(given[1:]) if given.startswith("@") else given
+    text = read_input(given[1:], code="invalid-message") if given.startswith("@") else given
     try:
         return read_json(text)
     except ValueError as error:

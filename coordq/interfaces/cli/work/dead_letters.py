@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
@@ -36,14 +38,9 @@ _age_option = option("--older-than", "Only tasks that failed longer ago than thi
 @_filters
 @_age_option
 @limit_option()
-def dead_letter_list(
-    cli: GlobalOptions, *, queue: str, name: str, older_than: float | None, limit: int
-) -> None:
+def dead_letter_list(cli: GlobalOptions, **filters: Any) -> None:
     """List dead letters, the newest first."""
-    tasks = find_tasks(
-        cli.client, state="failed", queue=queue, name=name, older_than_s=older_than, limit=limit
-    )
-    print_tasks(cli, tasks)
+    print_tasks(cli, find_tasks(cli.client, state="failed", **filters))
 
 
 @dead_letter_command.command("requeue")

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from threading import Thread
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -158,8 +157,9 @@ def _watch(worker: Process, supervisor: Process, client: Client) -> int:
         if on_terminal():
             _watch_dashboard(worker, supervisor, client)
         else:
-            _relay_in_thread(supervisor, _print_line)
-            _relay(worker, _print_line)
+            print_line = partial(print_text, err=True)
+            BackgroundTasks.start_thread(_relay, supervisor, print_line)
+            _relay(worker, print_line)
     except KeyboardInterrupt:
         return INTERRUPTED
     code = worker.poll()
@@ -171,20 +171,19 @@ def _watch(worker: Process, supervisor: Process, client: Client) -> int:
 def _watch_dashboard(worker: Process, supervisor: Process, client: Client) -> None:
     from rich.live import Live
 
-    from coordq.interfaces.cli.views.live import QUIT_KEYS, TerminalDashboard, console, keys_pressed
+    from coordq.interfaces.cli.views.console import EscapingConsole
+    from coordq.interfaces.cli.views.live import QUIT_KEYS, TerminalDashboard, keys_pressed
 
-    dashboard, screen = TerminalDashboard(client), console()
+    dashboard, screen = TerminalDashboard(client), EscapingConsole()
     print_above = partial(screen.print, markup=False, soft_wrap=True)
     with keys_pressed() as key, Live(dashboard.draw(), console=screen, auto_refresh=False) as live:
-        threads = [_relay_in_thread(process, print_above) for process in (worker, supervisor)]
+        threads = [
+            BackgroundTasks.start_thread(_relay, one, print_above) for one in (worker, supervisor)
+        ]
         while worker.poll() is None and key(UPDATE_EVERY_S) not in QUIT_KEYS:
             live.update(dashboard.draw(), refresh=True)
     if worker.poll() is not None:
         threads[0].join(1.0)
-
-
-def _relay_in_thread(process: Process, print_line: PrintLine) -> Thread:
-    return BackgroundTasks.start_thread(_relay, process, print_line)
 
 
 def _relay(process: Process, print_line: PrintLine) -> None:
@@ -192,7 +191,3 @@ def _relay(process: Process, print_line: PrintLine) -> None:
     assert process.stdout is not None
     for line in process.stdout:
         print_line(printable(line.rstrip("\n"), keep="\t"))
-
-
-def _print_line(line: str) -> None:
-    print_text(line, err=True)

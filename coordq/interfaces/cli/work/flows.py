@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -17,10 +17,8 @@ from coordq.interfaces.cli.views.flows import (
     FLOW_COLUMNS,
     STEP_COLUMNS,
     flow_fields,
-    flow_rows,
     outcome_counts,
     print_tree,
-    step_rows,
     steps_needing_attention,
 )
 from coordq.interfaces.cli.views.table import (
@@ -81,12 +79,11 @@ def flow_run(
     set: tuple[tuple[str, str], ...],
     wait: bool,
     wait_timeout: float | None,
-    force: bool,
-    durability: str,
+    **options: Any,
 ) -> None:
     """Run the flow in a JSON or YAML file, and print its id or its results."""
     flow = _read(file, set)
-    handle = cli.client.flows.run(flow, force=force, durability=durability)
+    handle = cli.client.flows.run(flow, **options)
     if wait or wait_timeout is not None:
         _print_results(cli, handle.id, wait_timeout)
     else:
@@ -113,7 +110,7 @@ def flow_check(cli: GlobalOptions, *, file: Path, set: tuple[tuple[str, str], ..
 def flow_list(cli: GlobalOptions, *, state: str | None, name: str, limit: int) -> None:
     """List flows, the newest first."""
     flows = cli.client.flows.list(state=state or "", name=name, limit=limit)
-    cli.print_table(flows, FLOW_COLUMNS, flow_rows, empty="There are no flows.")
+    cli.print_table(flows, FLOW_COLUMNS, empty="There are no flows.")
 
 
 @flow_command.command("show")
@@ -130,12 +127,12 @@ def flow_show(cli: GlobalOptions, *, flow_id: str, steps: bool) -> None:
         print_block("result", value_text(flow.result))
     print_text("")
     if steps:
-        print_table(STEP_COLUMNS, step_rows(flow.steps))
+        print_table(STEP_COLUMNS, flow.steps)
         return
     print_tree(flow)
     if attention := steps_needing_attention(flow):
         print_text("")
-        print_table(STEP_COLUMNS, step_rows(attention))
+        print_table(STEP_COLUMNS, attention)
 
 
 @flow_command.command("graph")

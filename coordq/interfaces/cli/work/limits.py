@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -12,7 +11,8 @@ from coordq.base.wording import format_decimal
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.views.table import Column, Fields, Row
+from coordq.interfaces.cli.shared_options import given_options
+from coordq.interfaces.cli.views.table import Column, Columns, Fields
 from coordq.interfaces.cli.views.text_format import format_number
 
 if TYPE_CHECKING:
@@ -26,13 +26,6 @@ Examples:
   coordq queue limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
   coordq queue limit set tenant --budget 50000/day        # for each tenant
 """
-_COLUMNS: Final = (
-    Column("Limit"),
-    Column("Allows", truncate=True),
-    Column("Running", right=True, drop=1),
-    Column("Waiting", right=True),
-    Column("Next start", drop=2),
-)
 
 
 limit_command = CLIGroup(
@@ -63,15 +56,14 @@ def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     apply to all tasks of that queue, name or tenant. Without the part after the colon, the limit
     applies to each of them separately.
     """
-    chosen = {key: value for key, value in options.items() if value is not None}
-    view = cli.client.limits.set(name, **chosen)
+    view = cli.client.limits.set(name, **given_options(options))
     cli.print(view, f"limit {name} allows {_allows(view)}")
 
 
 @limit_command.command("list")
 def limit_list(cli: GlobalOptions) -> None:
     """List the limits that are set, paused or have tasks waiting."""
-    cli.print_table(cli.client.limits.list(), _COLUMNS, _rows, empty="There are no limits.")
+    cli.print_table(cli.client.limits.list(), _COLUMNS, empty="There are no limits.")
 
 
 @limit_command.command("show")
@@ -106,12 +98,6 @@ def limit_resume(cli: GlobalOptions, *, name: str) -> None:
     cli.print({"name": name, "resumed": True}, f"limit {name} is resumed")
 
 
-def _rows(views: Iterable[LimitView]) -> Iterable[Row]:
-    for view in views:
-        running, waiting = format_number(view.running), format_number(view.waiting)
-        yield view.slot, _allows(view), running, waiting, _next_start(view)
-
-
 def _fields(view: LimitView) -> Fields:
     fields: Fields = [
         ("limit", view.slot),
@@ -144,3 +130,12 @@ def _next_start(view: LimitView) -> str:
     if view.next_start_ms is None:
         return "when a task ends"
     return f"in {format_duration(view.next_start_ms)}" if view.next_start_ms else "now"
+
+
+_COLUMNS: Final[Columns[LimitView]] = (
+    Column("Limit", lambda view: view.slot),
+    Column("Allows", _allows, truncate=True),
+    Column("Running", lambda view: view.running, right=True, drop=1),
+    Column("Waiting", lambda view: view.waiting, right=True),
+    Column("Next start", _next_start, drop=2),
+)

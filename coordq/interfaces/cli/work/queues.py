@@ -11,7 +11,7 @@ from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
-from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields, queue_rows
+from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields
 from coordq.interfaces.cli.views.text_format import format_number
 from coordq.interfaces.cli.work.audit import audit_command
 from coordq.interfaces.cli.work.dead_letters import dead_letter_command
@@ -31,7 +31,7 @@ queue_command = CLIGroup(
 def queue_list(cli: GlobalOptions) -> None:
     """List all queues that have ever been used."""
     queues = cli.client.queues.list()
-    cli.print_table(queues, QUEUE_COLUMNS, queue_rows, empty="No queue has been used yet.")
+    cli.print_table(queues, QUEUE_COLUMNS, empty="No queue has been used yet.")
 
 
 @queue_command.command("show")

@@ -19,13 +19,11 @@ from coordq.interfaces.cli.task_options import (
     to_options,
 )
 from coordq.interfaces.cli.views.schedules import (
-    RUN_COLUMNS,
     SCHEDULE_COLUMNS,
-    run_rows,
+    print_runs,
     schedule_fields,
-    schedule_rows,
 )
-from coordq.interfaces.cli.views.table import print_fields, print_json, print_table, print_text
+from coordq.interfaces.cli.views.table import print_fields, print_json, print_text
 
 if TYPE_CHECKING:
     from coordq.work.schedules.calls import ScheduleView
@@ -94,7 +92,7 @@ def schedule_add(
 def schedule_list(cli: GlobalOptions) -> None:
     """List all schedules."""
     views = cli.client.schedules.list()
-    cli.print_table(views, SCHEDULE_COLUMNS, schedule_rows, empty="There are no schedules.")
+    cli.print_table(views, SCHEDULE_COLUMNS, empty="There are no schedules.")
     _print_warnings(cli, *views)
 
 
@@ -110,7 +108,7 @@ def schedule_show(cli: GlobalOptions, *, name: str) -> None:
     print_fields(schedule_fields(view, next_runs))
     if view.runs:
         print_text("", "last runs:")
-        print_table(RUN_COLUMNS, run_rows(view))
+        print_runs(view)
     _print_warnings(cli, view)
 
 

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.views.table import Column, Row
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.cli.views.table import Column, Columns
 
 if TYPE_CHECKING:
     from coordq.work.tasks.tenants.calls import TenantView
 
-_COLUMNS: Final = (
-    Column("Tenant", truncate=True),
-    Column("Weight", right=True),
-    Column("Started", right=True),
-    Column("Waiting", right=True),
-    Column("Weight by queue", truncate=True),
+_COLUMNS: Final[Columns[TenantView]] = (
+    Column("Tenant", lambda tenant: tenant.name, truncate=True),
+    Column("Weight", lambda tenant: f"{tenant.weight:g}", right=True),
+    Column("Started", lambda tenant: tenant.started, right=True),
+    Column("Waiting", lambda tenant: tenant.backlog, right=True),
+    Column(
+        "Weight by queue",
+        lambda tenant: ", ".join(f"{queue} {weight:g}" for queue, weight in tenant.queues.items()),
+        truncate=True,
+    ),
 )
 
 
@@ -32,18 +34,7 @@ def tenant_list(cli: GlobalOptions) -> None:
     """List all known tenants."""
     tenants = cli.client.tenants.list()
     empty = "There are no tenants: tasks name theirs with --tenant."
-    cli.print_table(tenants, _COLUMNS, _rows, empty=empty)
-
-
-def _rows(tenants: Iterable[TenantView]) -> Iterable[Row]:
-    for tenant in tenants:
-        yield (
-            tenant.name,
-            f"{tenant.weight:g}",
-            format_number(tenant.started),
-            format_number(tenant.backlog),
-            ", ".join(f"{queue} {weight:g}" for queue, weight in tenant.queues.items()),
-        )
+    cli.print_table(tenants, _COLUMNS, empty=empty)
 
 
 @tenant_command.command("weight")

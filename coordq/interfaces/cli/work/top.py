@@ -13,10 +13,8 @@ from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.cli.views.table import on_terminal, print_json, print_table, print_text
 from coordq.interfaces.cli.views.tasks import (
     QUEUE_COLUMNS,
-    WORKER_COLUMNS,
-    queue_rows,
     summary_line,
-    worker_rows,
+    worker_columns,
 )
 
 INTERVAL_MIN_S: Final = 0.1
@@ -45,6 +43,6 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
     for line in fleet_lines(fleet):
         print_text(line.text)
     print_text(summary_line(stats), "")
-    print_table(QUEUE_COLUMNS, queue_rows(stats.queues))
+    print_table(QUEUE_COLUMNS, stats.queues)
     print_text("")
-    print_table(WORKER_COLUMNS, worker_rows(stats.workers, worker_notes(fleet)))
+    print_table(worker_columns(worker_notes(fleet)), stats.workers)

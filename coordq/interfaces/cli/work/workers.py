@@ -18,9 +18,7 @@ from coordq.interfaces.cli.views.table import (
 from coordq.interfaces.cli.views.tasks import (
     QUEUE_COLUMNS,
     QUEUE_COUNTERS,
-    WORKER_COLUMNS,
-    queue_rows,
-    worker_rows,
+    worker_columns,
 )
 from coordq.interfaces.cli.views.text_format import format_number
 
@@ -86,7 +84,7 @@ def _print_workers(cli: GlobalOptions) -> None:
         health = {name: {"health": notes[name][0]} for name in notes}
         print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])
     else:
-        print_table(WORKER_COLUMNS, worker_rows(workers, notes), empty="There are no workers.")
+        print_table(worker_columns(notes), workers, empty="There are no workers.")
 
 
 @click.command("stats", cls=CLICommand)
@@ -110,4 +108,4 @@ def stats_command(cli: GlobalOptions) -> None:
     )
     if on_terminal() and stats.queues:
         print_text("")
-        print_table(QUEUE_COLUMNS, queue_rows(stats.queues))
+        print_table(QUEUE_COLUMNS, stats.queues)

@@ -4,12 +4,13 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.clock import monotonic
-from coordq.base.ids import shard_of
+from coordq.base.ids import new_id, shard_of
+from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import chunks
@@ -20,7 +21,6 @@ from coordq.errors import (
     CoordqError,
     FlowFailed,
     InvalidFlow,
-    InvalidOption,
     NotReplicated,
     RedisUnreachable,
     WaitTimeout,
@@ -123,10 +123,7 @@ class FlowsAPI(APIBase):
         RedisUnreachable.
         """
         plan = to_plan(flow, self._shards)
-        if durability not in ("primary", "replica"):
-            raise InvalidOption(
-                f"durability={durability!r}: use one of primary, replica.", option="durability"
-            )
+        check_choice("durability", durability, ("primary", "replica"))
         for call in calls.stage_pages(plan, force=force):
             self._engine.run(call)
         launch = calls.start(plan, force=force)
@@ -190,10 +187,8 @@ class FlowsAPI(APIBase):
         """
         whole("limit", limit)
         name = arguments.wanted("flow", name)
-        if state and state not in STATES:
-            raise InvalidOption(
-                f"state={state!r} does not exist: use one of {', '.join(STATES)}.", option="state"
-            )
+        if state:
+            check_choice("state", state, STATES)
         found: list[FlowView] = []
         for shard in range(self._shards):
             fitting: list[FlowView] = []
@@ -237,11 +232,7 @@ class FlowsAPI(APIBase):
         """
         from coordq.work.flows.render.graph import graph_of_plan, graph_of_view
 
-        if format not in FORMATS:
-            raise InvalidOption(
-                f"format={format!r} does not exist: use one of {', '.join(FORMATS)}.",
-                option="format",
-            )
+        check_choice("format", format, FORMATS)
         if isinstance(flow, str):
             view = get_flow_view(self._engine, flow, steps=True)
             return render(graph_of_view(view), format)
@@ -256,7 +247,9 @@ class FlowsAPI(APIBase):
         """
         view = get_flow_view(self._engine, flow_id, steps=True)
         made = flow.plan(shard_of(flow_id))
-        roots = tuple(Edge(_member(view, one)) for one in _listed(after))
+        roots = tuple(
+            Edge(_member(view, one)) for one in ((after,) if isinstance(after, str) else after)
+        )
         added = sum(bool(step.callback_on) for step in made.steps)
         if added and added + sum(step.is_callback for step in view.steps) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
@@ -281,7 +274,7 @@ class FlowsAPI(APIBase):
 
         Raises FlowNotFound, Refused (flow-ended).
         """
-        reason = arguments.reason(reason)
+        reason = check_is_text("reason", reason)
         done = self._engine.run(calls.cancel(check_id(flow_id), reason=reason))
         while done.more:
             done = self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
@@ -293,7 +286,7 @@ class FlowsAPI(APIBase):
         Raises FlowNotFound, and Conflict while the flow runs.
         """
         check_id(flow_id)
-        nonce, more = calls.new_retry_id(), True
+        nonce, more = new_id(), True
         while more:
             done = self._engine.run(calls.retry(flow_id, retry_id=nonce))
             more = done.more
@@ -306,10 +299,6 @@ class FlowsAPI(APIBase):
     def close(self) -> None:
         """Stops waiting for results."""
         self._completions.close()
-
-
-def _listed(after: Any) -> Iterable[str]:
-    return (after,) if isinstance(after, str) else after
 
 
 def _member(view: FlowView, which: str) -> str:

@@ -144,7 +144,6 @@ class _Forecaster:
         since_ms: Mapping[str, float],
         given_ms: Mapping[str, float],
     ) -> None:
-        self.graph = graph
         self.now_ms = now_ms
         self.pace = durations_ms
         self.since_ms = since_ms

@@ -15,7 +15,7 @@ The leading supervisor runs the same audit slowly.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from coordq.engine import keys
@@ -79,7 +79,7 @@ class Audit:
         """Audits everything once. Raises StaleEpoch when another leader has taken over."""
         listed: list[bytes] = await self._command("SMEMBERS", keys.queues(self.root))
         queues = {name.decode(errors="replace") for name in listed}
-        dependencies = DependencyAudit(self.root, self._command)
+        dependencies = DependencyAudit(self.root, self._command, self._records)
         await self._repair(await dependencies.begin())
         await self._check_keys(queues, dependencies)
         await self._check_indexes()
@@ -122,10 +122,7 @@ class Audit:
         members = await self._command("SMEMBERS", keys.routes(self.root))
         routes = frozenset(member.decode(errors="replace") for member in members)
         ready: dict[str, str] = {}
-        cursor = "0"
-        while True:
-            words = ("SCAN", cursor, "MATCH", f"{self.root}*", "COUNT", PAGE)
-            after, names = await self._command(*words)
+        async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
             page = calls.sort_keys(self.root, names)
             unlisted = [name for name in page.indexes.pop("queue", ()) if name not in queues]
             queues.update(unlisted)
@@ -139,12 +136,10 @@ class Audit:
                 self.report.tasks += len(ids)
                 ready |= expected.ready
                 await self._check_records(expected)
-            cursor = after.decode()
-            if cursor == "0" or len(ready) >= READY_MAX:
+            if len(ready) >= READY_MAX:
                 await self._check_ready_lists(ready)
                 ready = {}
-            if cursor == "0":
-                return
+        await self._check_ready_lists(ready)
 
     async def _check_records(self, expected: ExpectedEntries) -> None:
         """Compares a page of records with the indexes."""
@@ -191,15 +186,9 @@ class Audit:
 
     async def _check_listeners(self, name: str) -> None:
         """Checks whether tasks that are listed for a signal wait for it."""
-        cursor = "0"
-        while True:
-            words = ("ZSCAN", keys.signal_waiters(self.root, name), cursor, "COUNT", PAGE)
-            after, flat = await self._command(*words)
+        async for flat in _scan(self._command, ("ZSCAN", keys.signal_waiters(self.root, name))):
             who = [one.decode(errors="replace") for one in flat[::2]]
             await self._repair([("listening", f"{one} {name}") for one in who])
-            cursor = after.decode()
-            if cursor == "0":
-                return
 
     async def _check_ready_lists(self, ready: dict[str, str]) -> None:
         """Finds ready tasks in no ready list.
@@ -229,18 +218,12 @@ class Audit:
             ("waiting", keys.waiting(self.root)),
             ("cancel", keys.cancels(self.root)),
         ):
-            scan = "SSCAN" if kind == "cancel" else "ZSCAN"
-            cursor = "0"
-            while True:
-                after, flat = await self._command(scan, key, cursor, "COUNT", PAGE)
-                step = 1 if kind == "cancel" else 2
+            scan, step = ("SSCAN", 1) if kind == "cancel" else ("ZSCAN", 2)
+            async for flat in _scan(self._command, (scan, key)):
                 members = [one.decode(errors="replace") for one in flat[::step]]
                 for some in chunks(members):
                     records = await self._records([_id_in(kind, one) for one in some])
                     await self._repair(calls.wrong_entries(kind, some, records))
-                cursor = after.decode()
-                if cursor == "0":
-                    break
 
     # -- counters ------------------------------------------------------------------------------
 
@@ -307,12 +290,7 @@ class Audit:
         The token is "" if the queue changed meanwhile.
         """
         places = [("lease", ""), ("due", "")]
-        sums = {
-            "line": PagedCount(),
-            "park": PagedCount(),
-            "due": PagedCount(),
-            "lease": PagedCount(),
-        }
+        sums = {where: PagedCount() for where in ("line", "park", "due", "lease")}
         first = ""
         while places:
             where, line = places.pop()
@@ -356,6 +334,16 @@ def _id_in(kind: str, member: str) -> str:
     return member[-22:] if kind == "due" else member[:22]
 
 
+async def _scan(command: Command, scan: Sequence[str], *options: str) -> AsyncIterator[list[bytes]]:
+    """Yields the pages of a scan: SCAN, or SSCAN or ZSCAN with a key."""
+    cursor = None
+    while cursor != b"0":
+        cursor, page = await command(*scan, cursor or "0", *options, "COUNT", PAGE)
+        yield page
+
+
+Command = Callable[..., Awaitable[Any]]
+RecordReader = Callable[[Sequence[str]], Awaitable[list[bytes | None]]]
 EdgeReader = Callable[[str, Sequence[bytes]], None]
 """Takes some edges of a task."""
 
@@ -363,9 +351,10 @@ EdgeReader = Callable[[str, Sequence[bytes]], None]
 class DependencyAudit:
     """The dependencies of one shard."""
 
-    def __init__(self, root: str, command: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, root: str, command: Command, records: RecordReader) -> None:
         self._root = root
         self._command = command
+        self._records = records
         self._scan = WaitGraphScan()
 
     async def begin(self) -> list[Suspect]:
@@ -413,10 +402,7 @@ class DependencyAudit:
 
     async def _read_all(self, predecessors: DependencyEdges) -> None:
         """Reads all dependencies of the shard."""
-        cursor = "0"
-        while True:
-            words = ("SCAN", cursor, "MATCH", f"{self._root}*", "COUNT", PAGE)
-            after, names = await self._command(*words)
+        async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self._root}*"):
             page = sort_keys(self._root, names)
             for ids in chunks(page.tasks):
                 records = await self._records(ids)
@@ -424,9 +410,6 @@ class DependencyAudit:
                     predecessors.read(task_id, () if record is None else children_in(record))
             for parent in page.indexes.get("children", ()):
                 await self._read_list(parent, predecessors.add_edges)
-            cursor = after.decode()
-            if cursor == "0":
-                return
 
     async def _will_notify(self, parent: str, record: bytes | None) -> bool | None:
         """Returns whether a task or flow has yet to notify its dependents.
@@ -453,9 +436,3 @@ class DependencyAudit:
             first += PAGE
             if len(edges) < PAGE:
                 return
-
-    async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
-        if not ids:
-            return []
-        words = ("MGET", *(keys.task(self._root, one) for one in ids))
-        return await self._command(*words)  # type: ignore[no-any-return]

@@ -232,8 +232,9 @@ def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> li
 # -- calls -------------------------------------------------------------------------------------
 
 
-def _mode(*, dry_run: bool) -> str:
-    return "look" if dry_run else "repair"
+def _mode(epoch: int | None, *, dry_run: bool) -> tuple[Argument, Argument]:
+    """The first two arguments of the scripts that repair."""
+    return "" if epoch is None else epoch, "look" if dry_run else "repair"
 
 
 def _findings(shard: int, flat: Sequence[bytes]) -> list[AuditFinding]:
@@ -249,7 +250,7 @@ def repair_inconsistency(
     dry_run: repair nothing. epoch: the leader's; the reply then raises StaleEpoch.
     """
     flat = [word for suspect in suspects for word in suspect]
-    args: tuple[Argument, ...] = ("" if epoch is None else epoch, _mode(dry_run=dry_run), *flat)
+    args = (*_mode(epoch, dry_run=dry_run), *flat)
     return Call("tasks/repair_inconsistency", shard, args, lambda reply: _findings(shard, reply))
 
 
@@ -273,7 +274,7 @@ def recount_queue(
             tuple(name.decode(errors="replace") for name in large), tuple(_findings(shard, flat))
         )
 
-    args: tuple[Argument, ...] = ("" if epoch is None else epoch, _mode(dry_run=dry_run), *queues)
+    args = (*_mode(epoch, dry_run=dry_run), *queues)
     return Call("tasks/recount_queue", shard, args, read)
 
 
@@ -372,13 +373,7 @@ def set_queue_counters(
         return _findings(shard, reply[1]) if reply[0] == 1 else None
 
     amounts = (sums["ready"], sums["scheduled"], sums["running"], sums["bytes"])
-    args: tuple[Argument, ...] = (
-        "" if epoch is None else epoch,
-        _mode(dry_run=dry_run),
-        queue,
-        token,
-        *amounts,
-    )
+    args = (*_mode(epoch, dry_run=dry_run), queue, token, *amounts)
     return Call("tasks/set_queue_counters", shard, args, read)
 
 

@@ -100,9 +100,7 @@ def send_signal(
     Raises InvalidInput, PayloadTooLarge. The reply raises Conflict if too many are kept.
     """
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-    if not is_number(seconds):
-        raise InvalidInput(f"ttl={ttl!r}: give seconds or a timedelta.")
-    if not 0 <= seconds <= KEEP_MAX_S:
+    if not is_number(seconds, 0, KEEP_MAX_S):
         raise InvalidInput(f"ttl={ttl!r}: a signal is kept for 0 to {KEEP_MAX_S:,} seconds.")
     args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce)
 

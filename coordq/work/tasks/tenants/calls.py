@@ -9,6 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
+from coordq.base.untrusted_data import count_or_zero
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput
 
@@ -58,7 +59,7 @@ def _read(reply: Any) -> TenantPage:
         TenantView(
             name.decode(errors="replace"),
             float(weight),
-            _whole(served),
+            count_or_zero(served),
             int(backlog),
             {
                 queue.decode(): float(weight_there)
@@ -68,10 +69,6 @@ def _read(reply: Any) -> TenantPage:
         for name, weight, served, backlog, queue_weights in rows
     )
     return TenantPage(tuple(found), cursor.decode())
-
-
-def _whole(count: bytes) -> int:
-    return int(count) if count.isdigit() else 0
 
 
 def list_tenants(shard: int, cursor: str = "0") -> Call[TenantPage]:

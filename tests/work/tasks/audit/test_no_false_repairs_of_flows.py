@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from coordq.base.ids import new_id
 from coordq.work.flows import calls
 from coordq.work.flows.model import PlannedStep
 from tests.work.flows.flow_client import STEP_TASK_NAMES, FlowClient, after, step
@@ -73,7 +74,7 @@ def test_an_audit_after_each_step_of_a_flow_finds_nothing(shard: ShardClient, se
         while flows.outcome(made) == "running":
             assert random_action(flows, dice), "something goes on as long as the flow does"
             assert run_audit(shard, dry_run=True).findings == []
-        nonce = calls.new_retry_id()
+        nonce = new_id()
         if flows.outcome(made) == "succeeded":
             break
         while shard.run(calls.retry(made.id, retry_id=nonce, limit=3)).more:

@@ -6,11 +6,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.search.ranking import ScoredRows, rank, with_compounds
-from coordq.coordination.memory.search.rows import from_row
+from coordq.coordination.memory.search.rows import read_stored
 from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, RowFilter
 from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
@@ -68,7 +67,7 @@ class MemorySearch:
         first = min(self.limit, calls.PAGE)  # mostly all are valid, and no others need decoding
         later = chunks(ranked[first:], min(self.limit + self._extra // 6, calls.PAGE))
         for rows in filter(None, (ranked[:first], *later)):
-            entries = read_each("memory entry", _entry_of, ((row.id, row) for row in rows))
+            entries = [stored.entry for stored in read_stored(rows)]
             missing = self.limit - len(self.found)
             try:
                 valid = engine.run(
@@ -85,7 +84,3 @@ class MemorySearch:
         self._extra = min(8 * self._extra, CANDIDATES_MAX - self.limit)
         self.by_words, self.by_meaning, self._has_more = [], [], False
         return False
-
-
-def _entry_of(_id: str, row: MemoryRow) -> MemoryEntry:
-    return from_row(row).entry

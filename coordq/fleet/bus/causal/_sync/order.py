@@ -11,7 +11,7 @@ from itertools import chain, groupby
 from typing import Final
 
 from coordq.base.clock import monotonic
-from coordq.engine.call import BLOCK_S, Call, chunks
+from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     ChannelFull,
@@ -201,8 +201,8 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         """Fetches messages and asks for missing ones. Returns for how many seconds to wait."""
         wait_s = super().fetch(limit, settled)
         wait_s = min(wait_s, self._find_all_missing())
-        overdue_s = self.next_overdue_s()
-        return wait_s if overdue_s is None else min(wait_s, overdue_s)
+        overdue_s = self._waiting.next_expiry_s()
+        return wait_s if overdue_s is None else min(wait_s, max(0.0, overdue_s - monotonic()))
 
     def take_ready(self, limit: int) -> list[PrefetchedMessage]:
         """Takes none: `take` has to check the order first."""
@@ -259,11 +259,6 @@ class CausalPrefetchBuffer(PrefetchBuffer):
 
     # -- missing predecessors ------------------------------------------------------------------
 
-    def next_overdue_s(self) -> float | None:
-        """Returns in how many seconds a message has waited too long. None when none waits."""
-        overdue_s = self._waiting.next_expiry_s()
-        return None if overdue_s is None else max(0.0, overdue_s - monotonic())
-
     def missing_channels(self) -> dict[int, list[str]]:
         """Returns the channels of missing predecessors by shard, as many as one call takes."""
         found: dict[int, list[str]] = {}
@@ -285,25 +280,26 @@ class CausalPrefetchBuffer(PrefetchBuffer):
                 return wait_s
             for shard, channels in missing.items():
                 asked.update(channels)
-                again_s = self.learn(self._engine.run(self.find_missing(shard, channels)))
+                again_s = self._find_missing(shard, channels)
                 wait_s = wait_s if again_s is None else min(wait_s, again_s)
 
     def _report_gaps(self) -> None:
-        for event in self.gap_events():
+        """Records an event for each predecessor that was given up."""
+        losses, self._waiting.losses = self._waiting.losses, []
+        for missing, prefetched, why in losses:
+            shard = shard_of_channel(missing.channel, self._shards)
+            detail = f"{missing} before {prefetched.message.id} ({why})"
             with suppress(CoordqError):  # the delivery says it, too; the event is for people
-                self._engine.run(event)
+                self._engine.run(add_event(shard, self.group.name, GAP, detail))
 
-    def find_missing(
-        self, shard: int, channels: Sequence[str] = ()
-    ) -> Call[ExclusiveConsumerReply]:
-        """Makes the call that asks what is still to come. It also renews the claim on the group."""
-        return acquire_exclusive_consumer(shard, self.group.name, self.consumer, channels=channels)
-
-    def learn(self, reply: ExclusiveConsumerReply) -> float | None:
-        """Releases messages whose predecessors will never come.
+    def _find_missing(self, shard: int, channels: Sequence[str] = ()) -> float | None:
+        """Renews the claim on the group, and releases messages whose predecessors will never come.
 
         Returns in how many seconds to fetch again; None when nothing is to come. Raises Conflict.
         """
+        reply = self._engine.run(
+            acquire_exclusive_consumer(shard, self.group.name, self.consumer, channels=channels)
+        )
         if reply.owner:
             raise _conflict(self.group, reply)
         lost = {channel for channel, what in reply.remaining.items() if what == NOTHING}
@@ -314,20 +310,6 @@ class CausalPrefetchBuffer(PrefetchBuffer):
             return None
         return FIND_AGAIN_S if coming == {LATER} else 0.0
 
-    def gap_events(self) -> list[Call[str]]:
-        """Makes the calls that record an event for each predecessor that was given up."""
-        losses, self._waiting.losses = self._waiting.losses, []
-        name = self.group.name
-        return [
-            add_event(
-                shard_of_channel(missing.channel, self._shards),
-                name,
-                GAP,
-                f"{missing} before {prefetched.message.id} ({why})",
-            )
-            for missing, prefetched, why in losses
-        ]
-
     # -- visibility ----------------------------------------------------------------------------
 
     def maintain_every_s(self) -> float:
@@ -335,22 +317,14 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         return min(super().maintain_every_s(), self.group.visibility_s / 6)
 
     def _maintain_messages(self) -> None:
-        """Keeps all messages: there is no other consumer to give them to."""
-        if self.renew_in_s() <= 0:
-            self.renew()
-
-    def renew_in_s(self) -> float:
-        """Returns in how many seconds `renew` is due."""
-        every_s = min(self.group.visibility_s, 30.0) / 3
-        return max(0.0, self._renewed_s + every_s - monotonic())
-
-    def renew(self) -> None:
-        """Extends the visibility of all messages, and renews the claim. Raises Conflict."""
+        """Keeps all messages, as there is no other consumer, and the claim. Raises Conflict."""
+        if monotonic() - self._renewed_s < min(self.group.visibility_s, 30.0) / 3:
+            return
         entries: dict[int, dict[int, EntryAck]] = {shard: {} for shard in range(self._shards)}
         for prefetched in (*self._waiting, *self.messages):
             entries[prefetched.entry.shard][id(prefetched.entry)] = prefetched.entry
         for shard, found in entries.items():
-            self.learn(self._engine.run(self.find_missing(shard)))
+            self._find_missing(shard)
             for some in chunks(list(found.values())):
                 self._engine.run(
                     extend_visibility(shard, self.consumer, [entry.given for entry in some])

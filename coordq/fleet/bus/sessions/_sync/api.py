@@ -13,13 +13,20 @@ from typing import Any, Final, TypeVar
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
-from coordq.base.names import check_name
+from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.sync_engine import Engine
-from coordq.errors import Conflict, InvalidInput, InvalidOption, Refused, WaitTimeout, is_error
+from coordq.errors import (
+    Conflict,
+    InvalidOption,
+    Refused,
+    WaitTimeout,
+    invalid_message,
+    is_error,
+)
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync.cycle_detector import CycleDetector
@@ -40,6 +47,7 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
+from coordq.work.tasks.options import to_seconds
 
 OnPart = Callable[[Any], None]
 OFFERS: Final = ("offer", "counter")
@@ -102,9 +110,7 @@ class Session(APIBase):
         """Sends the next turn."""
         speaker_name(self._speaker)
         if kind in calls.SYSTEM:
-            raise InvalidInput(
-                f"kind={kind!r} is reserved for the session's own notices.", code="invalid-message"
-            )
+            raise invalid_message(f"kind={kind!r} is reserved for the session's own notices.")
         header: dict[str, Any] = {"sender": self.agent, "kind": kind, **envelope}
         if self._speaker.acting and self._speaker.acting != self.agent:
             header["causation_id"] = f"stand-in:{self._speaker.acting}"
@@ -136,7 +142,7 @@ class Session(APIBase):
         Raises WaitTimeout, AskFailed, also with question-cycle in a listener for which `to` waits
         itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
-        limit_s = arguments.positive_seconds("timeout", timeout)
+        limit_s = to_seconds("timeout", timeout, zero=False)
         detector = CycleDetector(self._engine, "ask")
         hop = next_hop(self._speaker.handles, to) if self._speaker.handles else {}
         sent = self._say(body, kind="ask", to=[to], reply=True, **hop)
@@ -369,14 +375,14 @@ class SessionsAPI(APIBase):
         Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name, invalid-message),
         InvalidOption.
         """
-        rules = arguments.rules(
-            order=order,
-            max_turns=max_turns,
-            max_bytes=max_bytes,
-            max_participants=max_participants,
-            idle_timeout=idle_timeout,
-            retention=retention,
-            deadline=deadline,
+        rules = calls.SessionRules(
+            order=check_choice("order", order, calls.ORDERS),
+            max_turns=whole("max_turns", max_turns, 1, calls.TURNS_MAX),
+            max_bytes=whole("max_bytes", max_bytes, 1, calls.BYTES_MAX),
+            max_participants=whole("max_participants", max_participants, 1, calls.PEOPLE_MAX),
+            idle_s=to_seconds("idle_timeout", idle_timeout) or calls.IDLE_S,
+            kept_s=to_seconds("retention", retention),
+            deadline_s=to_seconds("deadline", deadline),
         )
         session_id = new_id(randrange(self._shards)) if id is None else arguments.check_session(id)
         speaker = SessionSpeaker(session_id, check_name("agent", agent) if agent else "")

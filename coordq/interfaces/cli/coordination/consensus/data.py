@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import click
 
-from coordq.base.file_reader import read_text
+import coordq
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, open_consensus, timeout_option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.views.table import Column, print_json_line, print_text
+from coordq.interfaces.cli.shared_options import read_input
+from coordq.interfaces.cli.views.table import Column, Columns, print_json_line, print_text
 from coordq.interfaces.cli.views.text_format import json_text, value_text
 
 _store_options = option_group(
@@ -74,12 +74,13 @@ def delete_command(cli: GlobalOptions, *, key: str, if_version: int | None, **st
 @_store_options
 def list_command(cli: GlobalOptions, *, prefix: str, **store: Any) -> None:
     """List the keys that begin with a prefix, or all."""
-    cli.print_table(
-        open_consensus(cli, **store).list(prefix),
-        (Column("key"), Column("version", right=True), Column("value", truncate=True)),
-        lambda entries: [(one.key, str(one.version), json_text(one.value)) for one in entries],
-        empty="There are no such keys.",
+    columns: Columns[coordq.RegistryEntry] = (
+        Column("key", lambda entry: entry.key),
+        Column("version", lambda entry: str(entry.version), right=True),
+        Column("value", lambda entry: json_text(entry.value), truncate=True),
     )
+    entries = open_consensus(cli, **store).list(prefix)
+    cli.print_table(entries, columns, empty="There are no such keys.")
 
 
 @click.command("leader", cls=CLICommand)
@@ -117,10 +118,7 @@ def log_command(
 def _read_value(given: str, *, text: bool) -> Any:
     """Returns the value that an argument stands for. Raises InvalidInput (invalid-value)."""
     if given == "-":
-        try:
-            given = read_text(sys.stdin.buffer).removesuffix("\n")
-        except ValueError as error:
-            raise InvalidInput(f"stdin cannot be used: {error}.", code="invalid-value") from error
+        given = read_input("-", code="invalid-value").removesuffix("\n")
     try:
         return given if text else read_json(given)
     except ValueError as error:

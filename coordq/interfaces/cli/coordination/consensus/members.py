@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
@@ -11,21 +10,20 @@ import click
 from coordq.errors import NoMajority
 from coordq.interfaces.cli.click_base import CLICommand, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, open_consensus, timeout_option
-from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import confirm, yes_option
-from coordq.interfaces.cli.views.table import Cell, Column, Row, print_json, print_table, print_text
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    Column,
+    Columns,
+    print_json,
+    print_table,
+    print_text,
+)
 
 if TYPE_CHECKING:
     from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
 
-_COLUMNS: Final = (
-    Column("address"),
-    Column("state"),
-    Column("id", drop=2),
-    Column("version", drop=1),
-    Column("round trip", right=True),
-)
 _change_options = option_group(consensus_option, timeout_option(120))
 
 
@@ -40,7 +38,7 @@ def status_command(cli: GlobalOptions, *, timeout: float) -> None:
     status = open_consensus(cli, timeout).status(timeout=timeout)
     _print_status(cli, status)
     if not status.has_majority:
-        raise PartialFailure(NoMajority.exit_code)
+        raise click.exceptions.Exit(NoMajority.exit_code)
 
 
 @click.command("add", cls=CLICommand)
@@ -105,18 +103,24 @@ def _print_status(cli: GlobalOptions, status: ConsensusStatus) -> None:
         print_json(asdict(status))
         return
     print_text(status.url, check_majority(status).message, "")
-    print_table(_COLUMNS, _rows(status.voters))
+    print_table(_COLUMNS, status.voters)
     for problem in check_voters(status):
         print_text(problem.message, err=True)
 
 
-def _rows(voters: Sequence[VoterStatus]) -> Iterator[Row]:
-    for voter in voters:
-        state = f"{voter.state}, leader" if voter.is_leader else voter.state
-        yield (
-            voter.address,
-            Cell(state, "green" if voter.state == "voting" else "yellow"),
-            voter.id or "-",
-            voter.version or "-",
-            "-" if voter.round_trip_ms is None else f"{voter.round_trip_ms:.1f} ms",
-        )
+def _state(voter: VoterStatus) -> Cell:
+    state = f"{voter.state}, leader" if voter.is_leader else voter.state
+    return Cell(state, "green" if voter.state == "voting" else "yellow")
+
+
+_COLUMNS: Final[Columns[VoterStatus]] = (
+    Column("address", lambda voter: voter.address),
+    Column("state", _state),
+    Column("id", lambda voter: voter.id or "-", drop=2),
+    Column("version", lambda voter: voter.version or "-", drop=1),
+    Column(
+        "round trip",
+        lambda voter: "-" if voter.round_trip_ms is None else f"{voter.round_trip_ms:.1f} ms",
+        right=True,
+    ),
+)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -12,7 +11,14 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE
 from coordq.interfaces.cli.shared_options import limit_option
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, Row, print_json
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    Column,
+    Columns,
+    Fields,
+    failure_count,
+    print_json,
+)
 from coordq.interfaces.cli.views.text_format import format_age, format_number, format_size, one_line
 
 if TYPE_CHECKING:
@@ -23,31 +29,40 @@ if TYPE_CHECKING:
         GroupView,
     )
 
-_CHANNEL_COLUMNS: Final = (
-    Column("Channel", truncate=True),
-    Column("Waiting", right=True),
-    Column("Size", right=True, drop=1),
-    Column("Full", right=True, drop=2),
-    Column("Published", right=True),
-    Column("Done", right=True),
-    Column("Groups", right=True),
-    Column("Last used", right=True, drop=3),
+_CHANNEL_COLUMNS: Final[Columns[ChannelView]] = (
+    Column("Channel", lambda view: view.name, truncate=True),
+    Column("Waiting", lambda view: view.entries, right=True),
+    Column("Size", lambda view: format_size(view.bytes), right=True, drop=1),
+    Column(
+        "Full",
+        lambda view: Cell(
+            f"{view.fill_level:.0%}", "yellow" if view.fill_level >= NEARLY_FULL else ""
+        ),
+        right=True,
+        drop=2,
+    ),
+    Column("Published", lambda view: view.published, right=True),
+    Column("Done", lambda view: view.handled, right=True),
+    Column("Groups", lambda view: len(view.groups), right=True),
+    Column("Last used", lambda view: _ago(view.used_ms), right=True, drop=3),
 )
-_GROUP_COLUMNS: Final = (
-    Column("Group", truncate=True),
-    Column("Patterns", truncate=True),
-    Column("Unacked", right=True),
-    Column("Delivered", right=True),
-    Column("Redelivered", right=True, drop=2),
-    Column("Handled", right=True),
-    Column("Dead", right=True),
-    Column("Consumers", right=True),
-    Column("Last seen", right=True, drop=1),
+_GROUP_COLUMNS: Final[Columns[GroupView]] = (
+    Column("Group", lambda view: view.name, truncate=True),
+    Column("Patterns", lambda view: " ".join(view.group.patterns) or "its mailbox", truncate=True),
+    Column("Unacked", lambda view: view.in_flight, right=True),
+    Column("Delivered", lambda view: view.counters["taken"], right=True),
+    Column("Redelivered", lambda view: view.counters["again"], right=True, drop=2),
+    Column("Handled", lambda view: view.counters["handled"], right=True),
+    Column("Dead", lambda view: failure_count(view.counters["dead"]), right=True),
+    Column("Consumers", lambda view: len(view.consumers), right=True),
+    Column(
+        "Last seen", lambda view: _ago(max(view.consumers.values(), default=0)), right=True, drop=1
+    ),
 )
-_CAPACITY_COLUMNS: Final = (
-    Column("Channel", truncate=True),
-    Column("Messages", right=True),
-    Column("Size", right=True),
+_CAPACITY_COLUMNS: Final[Columns[ChannelCapacity]] = (
+    Column("Channel", lambda one: one.channel, truncate=True),
+    Column("Messages", lambda one: one.max_entries, right=True),
+    Column("Size", lambda one: format_size(one.max_bytes), right=True),
 )
 NEARLY_FULL: Final = 0.8
 
@@ -61,21 +76,7 @@ def bus_list(cli: GlobalOptions, *, limit: int) -> None:
     """
     views = cli.client.bus.channels(limit=limit)
     empty = "No channel has been used recently."
-    cli.print_table(views, _CHANNEL_COLUMNS, _channel_rows, empty=empty)
-
-
-def _channel_rows(views: Iterable[ChannelView]) -> Iterable[Row]:
-    for view in views:
-        yield (
-            view.name,
-            format_number(view.entries),
-            format_size(view.bytes),
-            Cell(f"{view.fill_level:.0%}", "yellow" if view.fill_level >= NEARLY_FULL else ""),
-            format_number(view.published),
-            format_number(view.handled),
-            format_number(len(view.groups)),
-            _ago(view.used_ms),
-        )
+    cli.print_table(views, _CHANNEL_COLUMNS, empty=empty)
 
 
 def _ago(ms: int) -> str:
@@ -107,23 +108,7 @@ def _channel_fields(view: ChannelView) -> Fields:
 def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
     """List consumer groups: their patterns, counters and consumers."""
     views = [cli.client.bus.group(name) for name in names] if names else cli.client.bus.groups()
-    cli.print_table(views, _GROUP_COLUMNS, _group_rows, empty="There are no consumer groups.")
-
-
-def _group_rows(views: Iterable[GroupView]) -> Iterable[Row]:
-    for view in views:
-        counters = view.counters
-        yield (
-            view.name,
-            " ".join(view.group.patterns) or "its mailbox",
-            format_number(view.in_flight),
-            format_number(counters["taken"]),
-            format_number(counters["again"]),
-            format_number(counters["handled"]),
-            Cell(format_number(counters["dead"]), "red" if counters["dead"] else ""),
-            format_number(len(view.consumers)),
-            _ago(max(view.consumers.values(), default=0)),
-        )
+    cli.print_table(views, _GROUP_COLUMNS, empty="There are no consumer groups.")
 
 
 @click.command("capacity", cls=CLICommand)
@@ -149,7 +134,7 @@ def bus_capacity(
     elif channel is None and max_entries is None:
         capacities = cli.client.bus.channel_capacities()
         empty = "All channels have the default capacity."
-        cli.print_table(capacities, _CAPACITY_COLUMNS, _capacity_rows, empty=empty)
+        cli.print_table(capacities, _CAPACITY_COLUMNS, empty=empty)
     else:
         missing = "a CHANNEL" if channel is None else "--max-entries"
         raise click.UsageError(
@@ -157,17 +142,17 @@ def bus_capacity(
         )
 
 
-def _capacity_rows(capacities: Iterable[ChannelCapacity]) -> Iterable[Row]:
-    for one in capacities:
-        yield one.channel, format_number(one.max_entries), format_size(one.max_bytes)
-
-
-_COLUMNS: Final = (
-    Column("Group"),
-    Column("State"),
-    Column("Consumer", truncate=True),
-    Column("Deliveries", right=True, drop=1),
-    Column("Reason", truncate=True),
+_COLUMNS: Final[Columns[GroupDelivery]] = (
+    Column("Group", lambda one: one.group),
+    Column("State", lambda one: one.state),
+    Column("Consumer", lambda one: one.consumer or "-", truncate=True),
+    Column(
+        "Deliveries",
+        lambda one: "-" if one.deliveries is None else one.deliveries,
+        right=True,
+        drop=1,
+    ),
+    Column("Reason", lambda one: one_line(one.reason) or "-", truncate=True),
 )
 
 
@@ -180,12 +165,6 @@ def bus_delivery(cli: GlobalOptions, *, message_id: str, wait: float | None) -> 
     if cli.json:
         print_json(report)
     else:
-        cli.print_table(report.groups, _COLUMNS, _rows, empty="")
+        cli.print_table(report.groups, _COLUMNS, empty="")
     if wait is not None and report.missing:
         raise click.exceptions.Exit(1)
-
-
-def _rows(groups: Iterable[GroupDelivery]) -> Iterable[Row]:
-    for one in groups:
-        deliveries = "-" if one.deliveries is None else str(one.deliveries)
-        yield one.group, one.state, one.consumer or "-", deliveries, one_line(one.reason) or "-"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.wording import pluralize
@@ -18,20 +17,20 @@ from coordq.interfaces.cli.shared_options import (
     print_changed,
     yes_option,
 )
-from coordq.interfaces.cli.views.table import Column, Row
+from coordq.interfaces.cli.views.table import Column, Columns
 from coordq.interfaces.cli.views.text_format import format_time, one_line
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
-_COLUMNS: Final = (
-    Column("ID"),
-    Column("Group", truncate=True),
-    Column("Channel", truncate=True),
-    Column("Deliveries", right=True, drop=2),
-    Column("Time", drop=1),
-    Column("Reason", truncate=True),
+_COLUMNS: Final[Columns[DeadMessage]] = (
+    Column("ID", lambda letter: letter.id),
+    Column("Group", lambda letter: letter.group or "-", truncate=True),
+    Column("Channel", lambda letter: letter.channel, truncate=True),
+    Column("Deliveries", lambda letter: letter.deliveries, right=True, drop=2),
+    Column("Time", lambda letter: format_time(letter.at_ms), drop=1),
+    Column("Reason", lambda letter: one_line(letter.reason), truncate=True),
 )
 _filters = option_group(
     option("--group NAME", "Only messages of this group.", default=""),
@@ -50,19 +49,7 @@ bus_dead_letter = CLIGroup(
 def bus_dead_letter_list(cli: GlobalOptions, *, group: str, channel: str, limit: int) -> None:
     """List dead letters of the bus, the newest first."""
     letters = cli.client.bus.dead_letters.list(group=group, channel=channel, limit=limit)
-    cli.print_table(letters, _COLUMNS, _rows, empty="There are no dead letters.")
-
-
-def _rows(letters: Iterable[DeadMessage]) -> Iterable[Row]:
-    for letter in letters:
-        yield (
-            letter.id,
-            letter.group or "-",
-            letter.channel,
-            str(letter.deliveries),
-            format_time(letter.at_ms),
-            one_line(letter.reason),
-        )
+    cli.print_table(letters, _COLUMNS, empty="There are no dead letters.")
 
 
 @bus_dead_letter.command("requeue")

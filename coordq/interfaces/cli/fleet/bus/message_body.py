@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from typing import Any
 
 import click
 
 from coordq.base import file_reader, json_fields
-from coordq.errors import InvalidInput
+from coordq.errors import invalid_message
 from coordq.interfaces.cli.click_base import option, option_group
+from coordq.interfaces.cli.shared_options import read_input
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.work.tasks import ambiguous_values
 
@@ -19,37 +18,27 @@ body_options = option_group(
     option("--body JSON", "The body as JSON, or @FILE to read it."),
     option("--text TEXT", "The body as text."),
 )
-"""The three ways to give a body, for `read_body`."""
+"""The three ways to give a body, for `take_body`."""
 
 
-def read_body(
-    pairs: tuple[str, ...], body: str | None, text: str | None
-) -> tuple[Any, dict[str, Any]]:
+def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     """The body of a message, and what its envelope needs so that listeners decide on types.
 
     Raises UsageError, InvalidArguments or InvalidInput (invalid-message).
     """
+    pairs, body, text = map(options.pop, ("pairs", "body", "text"))
     if sum((bool(pairs), body is not None, text is not None)) > 1:
         raise click.UsageError("Give the body only once: as KEY=VALUE, --body or --text.")
     if text is not None:
         return text, {}
     if body is None:
-        fields, options = read_arguments(pairs, None, {}, option="--body")
-        return fields, {
-            "other_readings": options["headers"][ambiguous_values.HEADER]
-        } if options else {}
+        fields, extra = read_arguments(pairs, None, {}, option="--body")
+        readings = extra and {"other_readings": extra["headers"][ambiguous_values.HEADER]}
+        return fields, readings
     source = "--body"
     if body.startswith("@"):
-        source, body = body[1:], read_text(body[1:])
+        source, body = body[1:], read_input(body[1:], code="invalid-message")
     return read_json(body, source), {}
-
-
-def read_text(file: str) -> str:
-    """The text of a file; - is stdin. Raises InvalidInput (invalid-message)."""
-    try:
-        return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
-    except ValueError as error:
-        raise InvalidInput(f"{file}: {error}.", code="invalid-message") from error
 
 
 def read_lines(file: str) -> list[str]:
@@ -58,7 +47,7 @@ def read_lines(file: str) -> list[str]:
         with click.open_file(file, "rb") as opened:
             return [line.decode("utf-8-sig") for line in file_reader.read_lines(opened)]
     except (OSError, ValueError) as error:
-        raise InvalidInput(f"{file} cannot be read: {error}.", code="invalid-message") from error
+        raise invalid_message(f"{file} cannot be read: {error}.") from error
 
 
 def read_json(text: str, source: str) -> Any:
@@ -66,6 +55,6 @@ def read_json(text: str, source: str) -> Any:
     try:
         return json_fields.read_json(text)
     except ValueError as error:
-        raise InvalidInput(
-            f"{source} is not JSON: {error}. For plain text use --text.", code="invalid-message"
+        raise invalid_message(
+            f"{source} is not JSON: {error}. For plain text use --text."
         ) from error

@@ -18,9 +18,9 @@ from coordq.interfaces.cli.fleet.bus.channels import (
 from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
 from coordq.interfaces.cli.fleet.bus.message_body import (
     body_options,
-    read_body,
     read_json,
     read_lines,
+    take_body,
 )
 from coordq.interfaces.cli.fleet.bus.sessions import session_command
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -65,34 +65,22 @@ _message_options = option_group(
     choices=("wait", "reject", "shed"),
     default="wait",
 )
-def bus_publish(
-    cli: GlobalOptions,
-    *,
-    channel: str,
-    pairs: tuple[str, ...],
-    body: str | None,
-    text: str | None,
-    file: str | None,
-    on_full: str,
-    **options: Any,
-) -> None:
+def bus_publish(cli: GlobalOptions, *, channel: str, file: str | None, **options: Any) -> None:
     """Publish a message, and print its id.
 
     CHANNEL is a topic, @AGENT for the mailbox of an agent, or '*' for all mailboxes. KEY=VALUE
     works as in `coordq enqueue`.
     """
-    options = {key: value for key, value in options.items() if value}
-    has_body = bool(pairs) or body is not None or text is not None
+    has_body = options["pairs"] or options["body"] is not None or options["text"] is not None
     if file is not None and has_body:
         raise click.UsageError("--file cannot be combined with KEY=VALUE, --body or --text.")
-    content, envelope = read_body(pairs, body, text)
-    options |= envelope
+    content, envelope = _take_message(options)
     bodies = _read_lines(file) if file is not None else [content]
     ids: list[str] = []
     unread = 0
     for at in range(0, len(bodies), BATCH_SIZE):
         items = [(channel, each) for each in bodies[at : at + BATCH_SIZE]]
-        for one in cli.client.bus.publish_many(items, on_full=on_full, **options):
+        for one in cli.client.bus.publish_many(items, **envelope):
             ids.append(one.id)
             unread += one.receivers == 0
     cli.print({"ids": ids, "unread": unread}, *ids)
@@ -111,25 +99,14 @@ def bus_publish(
     type=DURATION,
     default="30s",
 )
-def bus_ask(
-    cli: GlobalOptions,
-    *,
-    recipient: str,
-    pairs: tuple[str, ...],
-    body: str | None,
-    text: str | None,
-    timeout: float,
-    **options: Any,
-) -> None:
+def bus_ask(cli: GlobalOptions, *, recipient: str, timeout: float, **options: Any) -> None:
     """Send a message and print the answer.
 
     RECIPIENT is @AGENT, or a topic with a consumer that answers.
     """
-    options = {key: value for key, value in options.items() if value}
+    question, envelope = _take_message(options)
     to = recipient[1:] if recipient.startswith("@") else f"topic:{recipient.removeprefix('topic:')}"
-    question, envelope = read_body(pairs, body, text)
-    options |= envelope
-    for part in cli.client.bus.ask_stream(to, question, timeout=timeout, **options):
+    for part in cli.client.bus.ask_stream(to, question, timeout=timeout, **envelope):
         if cli.json:
             last = part.kind == "last"
             print_json_line({"from": part.sender, "last": last, "body": part.body})
@@ -177,6 +154,12 @@ def _print_message(cli: GlobalOptions, message: Message) -> None:
     if message.kind not in {"message", "event"}:
         parts.append(f"({message.kind})")
     print_text(f"{'  '.join(parts)}  {one_line(value_text(message.body))}")
+
+
+def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """The body of a message, and the other options that were given."""
+    content, envelope = take_body(options)
+    return content, {key: value for key, value in options.items() if value} | envelope
 
 
 def _read_lines(file: str) -> list[Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,14 +10,14 @@ import click
 
 from coordq.base.terminal import printable
 from coordq.interfaces.cli.click_base import CLIGroup, option
-from coordq.interfaces.cli.fleet.bus.message_body import body_options, read_body
+from coordq.interfaces.cli.fleet.bus.message_body import body_options, take_body
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
+    Columns,
     Fields,
-    Row,
     print_fields,
     print_json,
     print_json_line,
@@ -59,21 +59,12 @@ session_command = CLIGroup(
 @option("--to NAME", "Who receives it. Default: all others.", multiple=True)
 @option("--kind KIND", "Kind of the turn, for handlers.", default="say")
 @option("--expected-turn TURN", "Fail if the last turn is not TURN.", type=click.IntRange(min=0))
-def session_say(
-    cli: GlobalOptions,
-    *,
-    session_id: str,
-    pairs: tuple[str, ...],
-    body: str | None,
-    text: str | None,
-    join: bool,
-    **options: Any,
-) -> None:
+def session_say(cli: GlobalOptions, *, session_id: str, join: bool, **options: Any) -> None:
     """Add a turn to a session, and print its number.
 
     KEY=VALUE works as in `coordq enqueue`.
     """
-    content, envelope = read_body(pairs, body, text)
+    content, envelope = take_body(options)
     name = options.pop("as")
     session = cli.client.sessions.get(session_id, agent=name)
     if join:
@@ -91,16 +82,16 @@ def session_close(cli: GlobalOptions, *, session_id: str, reason: str) -> None:
     cli.print({"id": session_id, "closed": reason}, f"session {session_id} is closed")
 
 
-_COLUMNS: Final = (
-    Column("ID"),
-    Column("About", truncate=True),
-    Column("State"),
-    Column("Turns", right=True),
-    Column("Participants", right=True),
-    Column("Size", right=True, drop=2),
-    Column("Order", drop=3),
-    Column("Opened by", drop=1),
-    Column("Last turn", right=True),
+_COLUMNS: Final[Columns[SessionView]] = (
+    Column("ID", lambda view: view.id),
+    Column("About", lambda view: _content(view.about), truncate=True),
+    Column("State", lambda view: Cell(view.state, "green" if view.state == "open" else "dim")),
+    Column("Turns", lambda view: view.last_turn, right=True),
+    Column("Participants", lambda view: view.participant_count, right=True),
+    Column("Size", lambda view: format_size(view.bytes), right=True, drop=2),
+    Column("Order", lambda view: view.order, drop=3),
+    Column("Opened by", lambda view: view.opened_by or "-", drop=1),
+    Column("Last turn", lambda view: f"{format_age(view.updated_ms)} ago", right=True),
 )
 _DECISIONS: Final = ("counter", "accept", "decline")
 
@@ -113,24 +104,8 @@ def session_list(cli: GlobalOptions, *, of: str, limit: int) -> None:
     cli.print_table(
         cli.client.sessions.list(agent=of, limit=limit),
         _COLUMNS,
-        _rows,
         empty="There are no sessions.",
     )
-
-
-def _rows(views: Iterable[SessionView]) -> Iterable[Row]:
-    for view in views:
-        yield (
-            view.id,
-            _content(view.about),
-            Cell(view.state, "green" if view.state == "open" else "dim"),
-            format_number(view.last_turn),
-            format_number(view.participant_count),
-            format_size(view.bytes),
-            view.order,
-            view.opened_by or "-",
-            f"{format_age(view.updated_ms)} ago",
-        )
 
 
 @session_command.command("show")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from coordq.base.durations import format_duration
@@ -18,7 +20,12 @@ from coordq.interfaces.cli.views.table import print_text
 _answer_options = option_group(
     click.argument("task_id", metavar="ID"),
     click.argument("step", metavar="[STEP]", default=""),
-    option("--by NAME", "Who decided. Default: your user name."),
+    option(
+        "--by NAME",
+        "Who decided. Default: your user name.",
+        default=lambda: user_name(""),
+        show_default=False,
+    ),
     option("--note TEXT", "A comment for the handler.", default=""),
     option("--key NAME", "Only this approval; NAME#2 is the second of that name.", default=""),
 )
@@ -28,39 +35,28 @@ _answer_options = option_group(
 @_answer_options
 @option("--value VALUE", "A value for the task, as in `coordq signal`.")
 def approve_command(
-    cli: GlobalOptions,
-    *,
-    task_id: str,
-    step: str,
-    by: str | None,
-    note: str,
-    key: str,
-    value: str | None,
+    cli: GlobalOptions, *, task_id: str, step: str, value: str | None, **options: Any
 ) -> None:
     """Approve a task that waits for an approval.
 
     ID is the id of the task, or the id of a flow whose STEP waits.
     """
     answer = None if value is None else parse_value(value)
-    by = user_name("") if by is None else by
-    cli.client.tasks.approve(task_id, step, by=by, note=note, value=answer, key=key)
+    cli.client.tasks.approve(task_id, step, value=answer, **options)
     note_number_as_text(cli, value)
-    _print_answer(cli, task_id, step, "approved", by)
+    _print_answer(cli, task_id, step, "approved", options["by"])
 
 
 @click.command("reject", cls=CLICommand)
 @_answer_options
-def reject_command(
-    cli: GlobalOptions, *, task_id: str, step: str, by: str | None, note: str, key: str
-) -> None:
+def reject_command(cli: GlobalOptions, *, task_id: str, step: str, **options: Any) -> None:
     """Reject a task that waits for an approval.
 
     ID is the id of the task, or the id of a flow whose STEP waits. The task fails, unless its
     handler treats the rejection.
     """
-    by = user_name("") if by is None else by
-    cli.client.tasks.reject(task_id, step, by=by, note=note, key=key)
-    _print_answer(cli, task_id, step, "rejected", by)
+    cli.client.tasks.reject(task_id, step, **options)
+    _print_answer(cli, task_id, step, "rejected", options["by"])
 
 
 def _print_answer(cli: GlobalOptions, task_id: str, step: str, answer: str, by: str) -> None:

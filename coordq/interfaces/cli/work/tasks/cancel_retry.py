@@ -9,7 +9,7 @@ import click
 
 from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
-from coordq.interfaces.cli.errors import PartialFailure, report
+from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
 from coordq.interfaces.cli.shared_options import confirm, yes_option
@@ -102,4 +102,4 @@ def _for_each(
     if cli.json:
         print_json(results)
     if exit_code:
-        raise PartialFailure(exit_code)
+        raise click.exceptions.Exit(exit_code)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from threading import Event as Pause
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -22,7 +23,7 @@ from coordq.interfaces.cli.views.table import (
     print_json_line,
     print_text,
 )
-from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, task_fields, task_rows
+from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, task_fields
 from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
 
@@ -54,32 +55,13 @@ _id_argument = click.argument("task_id", metavar="ID")
 @option("--older-than", "Only tasks that are in their state for longer than this.", type=DURATION)
 @limit_option(READ_MAX)
 @option("--watch -w", "Update the list every second.", is_flag=True)
-def list_command(
-    cli: GlobalOptions,
-    *,
-    state: str | None,
-    queue: str,
-    name: str,
-    older_than: float | None,
-    limit: int,
-    watch: bool,
-) -> None:
+def list_command(cli: GlobalOptions, *, watch: bool, **filters: Any) -> None:
     """List tasks.
 
     Running tasks come first, then suspended, ready, scheduled and waiting ones, dead letters, and
     tasks that have ended recently. RQ's jobs have RQ's id, and the name of their function.
     """
-
-    def find() -> list[Task]:
-        return find_tasks(
-            cli.client,
-            state=state,
-            queue=queue,
-            name=name,
-            older_than_s=older_than,
-            limit=limit,
-            rq_jobs=True,
-        )
+    find = partial(find_tasks, cli.client, rq_jobs=True, **filters)
 
     if watch and not cli.json:
         from coordq.interfaces.cli.views.live import watch_tasks
@@ -95,7 +77,7 @@ def find_tasks(
     state: str | None,
     queue: str,
     name: str,
-    older_than_s: float | None,
+    older_than: float | None,
     limit: int,
     rq_jobs: bool = False,
 ) -> list[Task]:
@@ -104,8 +86,8 @@ def find_tasks(
     from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
     from coordq.work.tasks import arguments
 
-    engine, most = client.engine, limit if older_than_s is None else READ_MAX
-    latest_ms = math.inf if older_than_s is None else redis_now_ms() - older_than_s * 1000
+    engine, most = client.engine, limit if older_than is None else READ_MAX
+    latest_ms = math.inf if older_than is None else redis_now_ms() - older_than * 1000
     if rq_jobs and KNOWS_RQ:
         from coordq.integrations.rq.views._sync.listing import list_with_jobs
 
@@ -118,7 +100,7 @@ def find_tasks(
 
 def print_tasks(cli: GlobalOptions, tasks: list[Task]) -> None:
     """Print a list of tasks."""
-    cli.print_table(tasks, TASK_COLUMNS, task_rows, empty="There are no tasks.")
+    cli.print_table(tasks, TASK_COLUMNS, empty="There are no tasks.")
 
 
 @click.command("show", cls=CLICommand)
