@@ -46,12 +46,14 @@ class RedisStore:
         self._greeting = asyncio.Lock()
 
     @asynccontextmanager
-    async def _request(self, timeout_s: float) -> AsyncIterator[None]:
+    async def _request(self, timeout_s: float, *, stale: bool = False) -> AsyncIterator[None]:
         """Connects on first use, and ends the block with NoMajority after `timeout_s`."""
         try:
             async with asyncio.timeout(timeout_s):
                 async with self._greeting:
                     if not self._is_greeted:
+                        # first, since a greeting may write, and would wait for ever on a replica
+                        await self._run("consensus/read_register", "", 0, stale=stale)
                         await self._engine.greet()
                         self._is_greeted = True
                 yield
@@ -85,7 +87,7 @@ class RedisStore:
         )
 
     async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
-        async with self._request(timeout_s):
+        async with self._request(timeout_s, stale=stale):
             return await self._run("consensus/read_register", key, 0, stale=stale)
 
     async def compare_and_set(

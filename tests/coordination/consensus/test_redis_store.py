@@ -64,6 +64,15 @@ def test_a_server_that_gains_a_replica_is_refused_from_then_on(new_server: NewSe
         assert client.consensus.get("k", stale=True).value == 1
 
 
+async def test_a_replica_is_refused_at_once(new_server: NewServer) -> None:
+    """It takes no writes, which must not look like an outage that a candidate waits out."""
+    primary, replica = new_server(appendonly="yes"), new_server(appendonly="yes")
+    replica.ask("REPLICAOF", *primary.address.split(":"))
+    async with opened(replica.url) as store:
+        with pytest.raises(UnsafeServer, match="it is a replica"):
+            await store.read("k", timeout_s=LONG_S)
+
+
 def test_a_server_that_restarts_without_its_file_is_refused(new_server: NewServer) -> None:
     """A client that is connected already must not take its keys for missing."""
     server = new_server(appendonly="yes")
