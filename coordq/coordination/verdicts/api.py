@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
 
 LIST_VALID_S: Final = 1.0
+_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
+"""Options of a task function that are about one run of it, and not about a decision."""
 
 
 class AsyncVerdictHandle(AsyncTaskHandle[Verdict]):
@@ -94,7 +96,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
         Args:
-            task: The task that the judges run: its name, or its function.
+            task: The task that the judges run: its name, or its function. A function checks the
+                arguments, and brings its options, except `timeout`, `role` and `capabilities`.
             args: Its arguments, at most 200 KiB of JSON.
             quorum: Which judges decide, and how. Default: `Quorum()`.
             **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.
@@ -109,6 +112,9 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         """
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+        if hasattr(task, "schedule_item"):
+            _, args, own = task.schedule_item({} if args is None else args)
+            options = {key: own[key] for key in own if key not in _OF_ONE_RUN} | options
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = await self.trusted_list(quorum.group)

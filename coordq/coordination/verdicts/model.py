@@ -87,7 +87,7 @@ class Quorum:
             flow.task(name, {"patch": "fix-7"}, key="review", **options)
 
         Args:
-            task: The task that the judges run: its name, or its function.
+            task: The task that the judges run: its name, or its function, for its name alone.
             **options: Options of `coordq.TaskOptions`, except `role` and `capabilities`.
 
         Raises:

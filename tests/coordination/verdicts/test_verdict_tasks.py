@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from benchmarks.coordination import verdicts as benchmark
 from benchmarks.coordination.judge_group import JudgeGroup
-from coordq import Flow, Quorum, errors, new_id
+from coordq import Agent, Flow, Quorum, errors, new_id
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.coordination.verdicts.calls import record_decision
 from coordq.coordination.verdicts.judges.files import create_key
@@ -61,6 +61,22 @@ def test_a_liar_is_outvoted_and_its_dissent_is_kept(group: JudgeGroup) -> None:
     assert "model-1" in verdict.warnings[0]
     wait_until(lambda: group.client.verdicts.records()["j2"].disagreed)
     assert group.client.verdicts.evidence() == []
+
+
+def test_a_task_function_brings_its_options_and_type_hints(group: JudgeGroup) -> None:
+    """As in flows and schedules. Its timeout is for the run of a judge, not for the decision."""
+
+    @Agent("caller").task(timeout=1, priority="low")
+    def shout(text: Path) -> None: ...
+
+    once = shout.options(unique="hi", priority="high", delay=3600)
+    first, second = (group.client.verdicts.enqueue(once, {"text": Path("hi")}) for _ in range(2))
+
+    task = first.get()
+    assert (second.id, task.args, task.spec.priority) == (first.id, HI, "high")
+    assert not task.spec.timeout_ms
+    with pytest.raises(errors.InvalidArguments, match="txet"):
+        group.client.verdicts.enqueue(shout, {"text": Path("hi"), "txet": "hi"})
 
 
 def test_dissent_after_the_verdict_is_kept_too(group: JudgeGroup, tmp_path: Path) -> None:

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
 
 LIST_VALID_S: Final = 1.0
+_OF_ONE_RUN: Final = ("timeout", "role", "capabilities")
+"""Options of a task function that are about one run of it, and not about a decision."""
 
 
 class VerdictHandle(TaskHandle[Verdict]):
@@ -93,7 +95,8 @@ class VerdictsAPI(APIBase):
         For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
 
         Args:
-            task: The task that the judges run: its name, or its function.
+            task: The task that the judges run: its name, or its function. A function checks the
+                arguments, and brings its options, except `timeout`, `role` and `capabilities`.
             args: Its arguments, at most 200 KiB of JSON.
             quorum: Which judges decide, and how. Default: `Quorum()`.
             **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.
@@ -108,6 +111,9 @@ class VerdictsAPI(APIBase):
         """
         if not isinstance(quorum, Quorum):
             quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+        if hasattr(task, "schedule_item"):
+            _, args, own = task.schedule_item({} if args is None else args)
+            options = {key: own[key] for key in own if key not in _OF_ONE_RUN} | options
         name, options = quorum.as_task(task, **options)
         request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
         judge_list = self.trusted_list(quorum.group)
