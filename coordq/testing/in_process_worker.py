@@ -66,6 +66,7 @@ class InProcessWorker:
             drain_timeout_s=drain_timeout,
             lease_s=LEASE_S,
             stall_after_s=LEASE_S,
+            may_restart=False,
         )
         self._settings.check(needs_targets=False)
 

@@ -3,14 +3,14 @@ bus/register_listeners: records a member of a consumer group, and merges the pat
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  action    join | renew | leave
+ARGV[1]  action    join | renew | leave | quit: leave, and nobody waits for a restart
 ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see lib/group_versions
 ARGV[6...]         for a subscription that joins: the positions of the settings that it names, from 1
 
-Returns  the max_deliveries that was named for the group itself (see lib/save_group); 0 without one, and for leave
+Returns  the max_deliveries that was named for the group itself (see lib/save_group); 0 without one, and for leave and quit
 
 The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
 that was named for the group.
@@ -131,8 +131,8 @@ local function lacks_own_patterns()
   return false
 end
 
-if action == 'leave' then
-  if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, LEASE_MS) end
+if action == 'leave' or action == 'quit' then
+  if redis.call('ZREM', members, worker) == 1 and action == 'leave' then add_member(LEFT, LEASE_MS) end
   return 0
 end
 if is_subscription and action == 'renew' and not get_group_settings(group) then return 0 end

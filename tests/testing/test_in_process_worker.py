@@ -174,3 +174,22 @@ def test_a_worker_that_cannot_start_says_why(client: Client) -> None:
         run_burst(client, broken)
     with pytest.raises(InvalidOption, match="one or more agents"):
         run_burst(client)
+
+
+def test_nothing_waits_for_the_worker_of_an_earlier_test(client: Client) -> None:
+    """Tests may share a namespace. What their worker cannot read is a dead letter at once."""
+    earlier, later = Agent("till"), Agent("till")
+
+    def text(amount: str) -> None: ...
+    def number(amount: int) -> None: ...
+
+    for one, handler in ((earlier, text), (later, number)):
+        one.task(name="pay")(handler)
+        one.on("paid", group="till")(handler)
+    run_burst(client, earlier)
+
+    with InProcessWorker(client, later):
+        with pytest.raises(TaskFailed, match="invalid-arguments"):
+            client.tasks.run("pay", {"amount": "many"}, wait_timeout=20)
+        client.bus.publish("paid", "many")
+        wait_until(client.bus.dead_letters.list, what="the dead letter of the message")

@@ -56,6 +56,8 @@ class WorkerSettings:
     are left to the next worker."""
     reload: bool = False
     """Replace the children when a source file of the targets changes."""
+    may_restart: bool = True
+    """Whether tasks and messages wait for its version of the code after it has stopped."""
     max_tasks: int = 0
     """Replace a child after it has started so many tasks; 0 for never."""
     max_rss_mb: float = 0.0

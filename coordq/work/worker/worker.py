@@ -268,7 +268,10 @@ class Worker:
                 return
             heartbeat: type[ListenerHeartbeat] = features.load_part("listener_heartbeat")
             self._listeners = heartbeat(
-                self._engine, worker=self._name, child_pool=self._child_pool
+                self._engine,
+                worker=self._name,
+                child_pool=self._child_pool,
+                may_restart=self._settings.may_restart,
             )
             for shard in shards:
                 self._loops.start(self._listeners.renew(shard))

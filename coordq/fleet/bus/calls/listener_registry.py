@@ -45,7 +45,10 @@ def group_version(
 
 
 def register_listeners(
-    shard: int, worker: str, version: GroupVersion, action: Literal["join", "renew", "leave"]
+    shard: int,
+    worker: str,
+    version: GroupVersion,
+    action: Literal["join", "renew", "leave", "quit"],
 ) -> Call[int]:
     """Start, renew or end a worker's membership of a group. Every shard needs the call.
 

@@ -41,10 +41,13 @@ _log = logging.getLogger("coordq.worker")
 class ListenerHeartbeat:
     """Renews group memberships and extends messages for one worker."""
 
-    def __init__(self, engine: AsyncEngine, *, worker: str, child_pool: ChildPool) -> None:
+    def __init__(
+        self, engine: AsyncEngine, *, worker: str, child_pool: ChildPool, may_restart: bool
+    ) -> None:
         self._engine = engine
         self._worker = worker
         self._child_pool = child_pool
+        self._may_restart = may_restart
         self._versions: dict[int, set[GroupVersion]] = {}
         """By the index of a child: its groups, which stay while it is restarted."""
         self._joined: list[set[GroupVersion]] = [set() for _ in range(engine.shards)]
@@ -79,7 +82,11 @@ class ListenerHeartbeat:
     async def _leave_unused(self, shard: int) -> None:
         for version in self._joined[shard].difference(*self._versions.values()):
             self._joined[shard].discard(version)  # if the call fails, its lease expires
-            await self._engine.run(register_listeners(shard, self._worker, version, "leave"))
+            await self._engine.run(
+                register_listeners(
+                    shard, self._worker, version, "leave" if self._may_restart else "quit"
+                )
+            )
 
     async def leave(self) -> None:
         """Leave all groups, if Redis answers."""

@@ -219,7 +219,8 @@ class ChildMain:
 
     async def _add_rerouter(self) -> None:
         rerouter = self._executor.rerouter = Rerouter(self._engine, self._code_version)
-        if not self._settings.reload:  # code that was edited away does not come back
+        # with reload, code that was edited away does not come back
+        if self._settings.may_restart and not self._settings.reload:
             served = [name for name, _ in self._queues], self._describe_agents()
             await rerouter.register(*served)
             self._background.keep_running(partial(rerouter.renew, *served))
