@@ -44,6 +44,8 @@ FOLDERS_MAX: Final = 2000
 APP: Final = "_coordq_app_"
 """The prefix of the names of private packages; a digest of the folder's path follows."""
 
+_IMPORTED_LATER: Final = ("cronsim", "pydantic", "redis", "tenacity")
+"""Libraries that a worker imports only when it needs them, and so after the application."""
 _PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
 _RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
 
@@ -466,14 +468,15 @@ def import_root(folder: Path) -> Path | None:
 def add_to_path(root: Path, files: Sequence[Path]) -> None:
     """Put a folder first on `sys.path`, as `python -m` does; last if it would hide a library.
 
-    That is so if it has a module with the name of a standard or already imported one, or if one of
-    the worker's `files` in it has the name of anything that is installed.
+    That is so if it has a module with the name of a standard or already imported one, or of one
+    that the worker may import later, or if one of the worker's `files` in it has the name of
+    anything that is installed.
     """
     if str(root) in sys.path:
         return
     names = {file.stem for file in root.glob("[!_]*.py")}
     names.update(file.parent.name for file in root.glob("*/__init__.py"))
-    taken = (names & {*sys.stdlib_module_names, *sys.modules}) | {
+    taken = (names & {*sys.stdlib_module_names, *sys.modules, *_IMPORTED_LATER}) | {
         file.stem for file in files if file.parent == root
     }
     hides = any(_folder_of(name) not in (None, root) for name in taken)

@@ -67,6 +67,17 @@ def test_file_has_the_name_by_which_its_application_imports_it(
     assert done.stdout.startswith(module), done.stderr
 
 
+@pytest.mark.integration
+def test_a_file_of_the_application_hides_no_library_of_the_worker(project: Path) -> None:
+    """A worker imports redis-py only when a handler asks for `ctx.client`."""
+    (project / "redis.py").write_text("URL = 'redis://cache'")
+    command = [sys.executable, "-P", "-c", LOAD + "import coordq; coordq.Client", "tasks.py"]
+
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+
+
 def test_reload_watches_the_application(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A change in what the tasks import is a change of the tasks."""
     monkeypatch.chdir(project)
