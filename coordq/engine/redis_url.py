@@ -9,6 +9,9 @@
 | `fake://[name]` | fakeredis, for unit tests only |
 
 coordq's own query parameters are `ns` (namespace) and `shards`. redis-py gets the others.
+
+redis-py is imported only for URLs that need it, and as a whole: to begin with one of its modules
+fails while another thread imports the package.
 """
 
 from __future__ import annotations
@@ -193,9 +196,9 @@ def server_options(url: str) -> tuple[str, dict[str, Any]]:
     parts = urlsplit(url)
     kind = {"unix": "unix", "rediss": "ssl"}.get(parts.scheme, "tcp")
     if parts.query:
-        from redis.connection import parse_url
+        import redis
 
-        parsed: dict[str, Any] = dict(parse_url(url))
+        parsed: dict[str, Any] = dict(redis.connection.parse_url(url))
         parsed.pop("connection_class", None)
         return kind, parsed
     texts = {"username": parts.username, "password": parts.password}
@@ -217,7 +220,7 @@ def _check_single_server(url: str, without_own: str, path: str) -> None:
         raise _invalid(url, "it names no host")
     _check_host(options.get("host", ""))
     if kind == "ssl" or "?" in without_own:
-        from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
+        from redis import Connection, SSLConnection, UnixDomainSocketConnection
 
         classes = {"tcp": Connection, "ssl": SSLConnection, "unix": UnixDomainSocketConnection}
         _check_options(url, classes[kind], options)
@@ -306,9 +309,9 @@ def _parse_hosts(
 
 
 def _options(url: str, query: dict[str, str], credentials: str, *, tls: bool) -> dict[str, Any]:
-    from redis.connection import URL_QUERY_ARGUMENT_PARSERS, Connection, SSLConnection
+    from redis import Connection, SSLConnection, connection
 
-    parsers: Mapping[str, Any] = URL_QUERY_ARGUMENT_PARSERS
+    parsers: Mapping[str, Any] = connection.URL_QUERY_ARGUMENT_PARSERS
     options: dict[str, Any] = {name: parsers.get(name, str)(text) for name, text in query.items()}
     user, _, password = credentials.partition(":")
     if user:

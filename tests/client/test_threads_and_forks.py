@@ -129,6 +129,36 @@ def test_a_thread_can_use_consensus_after_the_main_thread(
     assert (done.stdout, done.stderr) == ("1\n", "")
 
 
+PARSE_DURING_IMPORT = """
+import sys, threading, time
+from coordq.engine.redis_url import parse
+
+importing = threading.Event()
+
+def slow_down(event, args):
+    if event == "import" and args[0] == "redis.asyncio":
+        importing.set()
+        time.sleep(0.5)
+
+sys.addaudithook(slow_down)
+thread = threading.Thread(target=__import__, args=["redis"])
+thread.start()
+importing.wait()
+parse(sys.argv[1])
+thread.join()
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("address", ["redis://a?db=1", "rediss://a", "redis+sentinel://a/main"])
+def test_a_url_is_read_while_another_thread_imports_redis(address: str) -> None:
+    """One thread may call `connect` while another calls `connect_async`."""
+    command = [sys.executable, "-c", PARSE_DURING_IMPORT, address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_forked_processes_generate_different_ids() -> None:
     """Ids are unguessable and unique, also right after a fork."""
     first = coordq.new_id()
