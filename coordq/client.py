@@ -136,7 +136,8 @@ class AsyncClient:
 
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
-        from coordq.work.tasks.queues.api import read_stats
+        with features.loading:
+            from coordq.work.tasks.queues.api import read_stats
 
         return await read_stats(self.engine)
 
@@ -148,7 +149,8 @@ class AsyncClient:
 
         Raises InvalidOption.
         """
-        from coordq.work.tasks.events.api import read_events_async
+        with features.loading:
+            from coordq.work.tasks.events.api import read_events_async
 
         return read_events_async(self.engine, arguments.position(after), follow=follow)
 

@@ -34,8 +34,9 @@ def connect(
     Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer
     (server-too-old, eviction-enabled), SchemaMismatch.
     """
-    from coordq._sync.client import Client
-    from coordq.engine.sync_engine import open_engine
+    with features.loading:
+        from coordq._sync.client import Client
+        from coordq.engine.sync_engine import open_engine
 
     consensus = _consensus_url(consensus)  # a wrong one is refused before anything is opened
     engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)

@@ -135,7 +135,8 @@ class Client:
 
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
-        from coordq.work.tasks.queues._sync.api import read_stats
+        with features.loading:
+            from coordq.work.tasks.queues._sync.api import read_stats
 
         return read_stats(self.engine)
 
@@ -147,7 +148,8 @@ class Client:
 
         Raises InvalidOption.
         """
-        from coordq.work.tasks.events._sync.api import read_events
+        with features.loading:
+            from coordq.work.tasks.events._sync.api import read_events
 
         return read_events(self.engine, arguments.position(after), follow=follow)
 

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 _OPTIONAL_FOLDERS: Final = ("coordq.coordination", "coordq.integrations")
 
-# A fork waits for `load`: the child would hang on a module that another thread was importing. Hooks
-# run in reverse order, so this one runs before `logging` takes its lock, which an import may need.
-_loading: Final = threading.RLock()
+# A fork waits for this lock: its child would hang on a module that another thread was importing.
+# Hooks run in reverse order, so it is taken before that of `logging`, which an import may need.
+loading: Final = threading.RLock()
 os.register_at_fork(
-    before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release
+    before=loading.acquire, after_in_parent=loading.release, after_in_child=loading.release
 )
 
 
@@ -178,7 +178,7 @@ def is_installed(name: str) -> bool:
 def load(path: str) -> Any:
     """Imports the object that is named as "module:attribute"."""
     module, _, attribute = path.partition(":")
-    with _loading:
+    with loading:
         return getattr(import_module(module), attribute)
 
 

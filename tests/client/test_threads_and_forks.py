@@ -105,6 +105,45 @@ def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> Non
     subprocess.run([sys.executable, "-c", FORK_DURING_FIRST_USE, url], timeout=120, check=True)
 
 
+FORK_DURING_FIRST_CLIENT = """
+import os, signal, sys, threading
+from coordq import connect
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.redis_url import parse
+from coordq.work.worker.executor.context_clients import ContextClients
+
+clients = ContextClients(AsyncEngine(parse(sys.argv[1]), redis_timeout_s=10, name="worker"))
+make = {"connect": lambda: connect(sys.argv[1]), "ctx.client": lambda: clients.get(False)}
+importing, forking = threading.Event(), threading.Event()
+
+def pause_import(event, args):
+    if event == "import" and args[0] == "redis.asyncio":
+        importing.set()
+        forking.wait()
+
+sys.addaudithook(pause_import)
+os.register_at_fork(before=forking.set)
+thread = threading.Thread(target=make[sys.argv[2]])
+thread.start()
+importing.wait()
+if os.fork() == 0:
+    signal.alarm(30)
+    make[sys.argv[2]]().tasks.enqueue("job")
+    os._exit(0)
+thread.join()
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("how", ["connect", "ctx.client"])
+def test_a_fork_beside_the_first_sync_client_does_not_hang(url: str, how: str) -> None:
+    """A worker imports redis-py when a handler first needs it, and another one may fork then."""
+    command = [sys.executable, "-c", FORK_DURING_FIRST_CLIENT, url, how]
+
+    subprocess.run(command, timeout=120, check=True)
+
+
 OUTLIVE_MAIN_THREAD = """
 import sys, threading, coordq
 client = coordq.connect(sys.argv[1])

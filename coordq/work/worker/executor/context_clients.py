@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from threading import Lock
 from typing import Any, Final
 
 import coordq
+from coordq.base import features
 from coordq.engine.async_engine import AsyncEngine
 
 REDIS_TIMEOUT_S: Final = 10.0
@@ -20,11 +20,12 @@ class ContextClients:
         self._engine = engine
         self._async: coordq.AsyncClient | None = None
         self._sync: coordq.Client | None = None
-        self._lock = Lock()
 
     def get(self, asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
         """The client for async handlers, if called on the event loop, or the one for threads."""
-        with self._lock:
+        if client := self._async if asynchronous else self._sync:
+            return client
+        with features.loading:  # the first use imports, and another handler may fork meanwhile
             return self._get_async() if asynchronous else self._get_sync()
 
     def _get_async(self) -> coordq.AsyncClient:
