@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
+from coordq.base import features
 from coordq.base.addresses import configured_consensus_url
 
 if TYPE_CHECKING:  # each function imports only its own client
@@ -37,8 +38,9 @@ def connect(
     Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer
     (server-too-old, eviction-enabled), SchemaMismatch.
     """
-    from coordq._sync.client import Client
-    from coordq.engine.sync_engine import open_engine
+    with features.loading:
+        from coordq._sync.client import Client
+        from coordq.engine.sync_engine import open_engine
 
     consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
     engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
