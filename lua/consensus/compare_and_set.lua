@@ -10,14 +10,18 @@ ARGV[4]  data        the encoded register with the next version, with a value of
 Returns  {refusal, data}
          refusal     why the server is not used, see lib/single_server; else ""
          data        the encoded register after the call
+         an error WRONGSTORE <url>: the fleet uses that consensus store
 
 A repeated call finds a later version and writes nothing. The data holds the ids of the latest writes, by which the
 caller recognizes its own. A register is never removed, so that no version comes back.
 
 A full Redis still takes small data for a register that exists, so that a backlog of tasks ends no leader's term.
 ]]
+--- @include lib/election_mode
 --- @include lib/single_server
 local SMALL_BYTES = 2048
+local wrong_store = wrong_store_error('')
+if wrong_store then return wrong_store end
 local refusal = ARGV[1] == '1' and why_unsafe()
 if refusal then return { refusal, '' } end
 local key = KEYS[1] .. 'register:' .. ARGV[2]

@@ -37,7 +37,10 @@ _NEVER_ALONE: Final = {"sentinel": "a Sentinel monitors it", "cluster": "it is p
 
 
 class RedisStore:
-    """A `ConsensusStoreProtocol` with one voter. Calls also raise UnsafeServer and RedisFull."""
+    """A `ConsensusStoreProtocol` with one voter.
+
+    Calls also raise UnsafeServer, RedisFull, and WrongConsensusStore if the fleet uses etcd.
+    """
 
     def __init__(self, address: RedisURL) -> None:
         self._address = address

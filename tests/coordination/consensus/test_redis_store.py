@@ -19,6 +19,7 @@ from coordq.coordination.consensus.redis_store import PAGE_KEYS
 from coordq.engine import keys
 from coordq.engine.schema import read_info
 from coordq.errors import NoMajority, OutcomeUnknown, RedisFull, UnsafeServer
+from tests.coordination.consensus.fleet.binding import URL, confirmation
 from tests.coordination.consensus.stores import LONG_S, SHORT_S, new_write, opened, put
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
@@ -129,6 +130,18 @@ async def test_a_node_of_a_cluster_is_refused(new_server: NewServer) -> None:
     async with opened(server.url) as store:
         with pytest.raises(UnsafeServer, match="part of a Cluster"):
             await put(store, "k", b"a")
+
+
+def test_a_fleet_that_uses_etcd_refuses_it(persistent_url: str, namespace: str) -> None:
+    """A program that was not given the address would otherwise elect a second leader."""
+    with coordq.connect(persistent_url, namespace=namespace) as client:
+        client.consensus.set("model", 1)
+        client.engine.run(confirmation(client, 1))
+
+        with raises_code("wrong-consensus-store", match=URL):
+            client.consensus.set("model", 2)
+        with raises_code("wrong-consensus-store"), client.consensus.lead("billing"):
+            pass
 
 
 def test_it_serves_applications_only(
