@@ -5,7 +5,8 @@
 #   docker compose up --detach --scale worker=4
 #
 # The worker runs the agents of ./workers. It drains for up to 45 s when it is stopped. Of the two
-# supervisors one leads; the other takes over when it is gone.
+# supervisors one leads; the other takes over when it is gone. Prometheus shows their metrics and
+# alerts at http://localhost:9090.
 #
 # To try etcd as the consensus store (in production each member needs a machine of its own):
 #
@@ -58,6 +59,7 @@ services:
       COORDQ_WORKER_PROCESSES: "2"
       COORDQ_WORKER_DRAIN_TIMEOUT: "45"
       COORDQ_WORKER_HEALTH_PORT: "8070"
+      COORDQ_WORKER_HEALTH_HOST: 0.0.0.0 # for Prometheus; the port is not published
     volumes:
       - ./workers:/app/workers:ro
     depends_on:
@@ -89,6 +91,7 @@ services:
       COORDQ_URL: redis://redis:6379/0
       COORDQ_CONSENSUS:
       COORDQ_SUPERVISOR_HEALTH_PORT: "8071"
+      COORDQ_SUPERVISOR_HEALTH_HOST: 0.0.0.0
     depends_on:
       redis:
         condition: service_healthy
@@ -110,6 +113,15 @@ services:
       resources:
         limits:
           memory: 128m
+
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    ports:
+      - "127.0.0.1:9090:9090"
+    volumes:
+      - ./scripts/deploy/prometheus:/etc/prometheus:ro
+      - prometheus-data:/prometheus
+    restart: unless-stopped
 
   etcd-1: &etcd
     image: gcr.io/etcd-development/etcd:v3.5.30
@@ -146,6 +158,7 @@ services:
 
 volumes:
   redis-data:
+  prometheus-data:
   etcd-1:
   etcd-2:
   etcd-3:

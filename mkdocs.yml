@@ -78,6 +78,9 @@ nav:
       - production/workers.md
       - production/deploying.md
       - production/logging.md
+      - production/metrics.md
+      - production/tracing.md
+      - production/troubleshooting.md
   - Explanation:
       - explanation/guarantees.md
       - explanation/figures.md

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from coordq.fleet.routing.model import RouteDecision as RouteDecision
     from coordq.fleet.routing.router import SemanticRouter as SemanticRouter
     from coordq.fleet.topology.model import Topology as Topology
+    from coordq.interfaces.metrics.collector import MetricsCollector as MetricsCollector
     from coordq.work.claims._sync.api import ClaimedTask as ClaimedTask
     from coordq.work.claims.api import AsyncClaimedTask as AsyncClaimedTask
     from coordq.work.flows._sync.api import FlowHandle as FlowHandle
@@ -156,6 +157,7 @@ _MODULE_OF = {
     "MemoryRule": "coordq.coordination.memory.work_history.model",
     "MemoryStats": "coordq.coordination.memory.model",
     "Message": "coordq.fleet.bus.model",
+    "MetricsCollector": "coordq.interfaces.metrics.collector",
     "Middleware": "coordq.work.handlers.middleware",
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",

@@ -137,7 +137,7 @@ class AsyncClient:
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         with features.loading:
-            from coordq.work.tasks.queues.api import read_stats
+            from coordq.work.tasks.queues.stats import read_stats
 
         return await read_stats(self.engine)
 

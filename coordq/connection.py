@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
-from coordq.base import features
+from coordq.base import features, tracing
 from coordq.base.addresses import configured_consensus_url
 
 if TYPE_CHECKING:  # each function imports only its own client
@@ -43,6 +43,7 @@ def connect(
         from coordq.engine.sync_engine import open_engine
 
     consensus = configured_consensus_url(consensus)  # a wrong one is refused before connecting
+    tracing.start_from_environment()
     engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
     return Client(engine, consensus=consensus, gossip=gossip)
 
@@ -79,6 +80,7 @@ def connect_async(
     Arguments and errors are those of `coordq.connect`.
     """
     consensus = configured_consensus_url(consensus)
+    tracing.start_from_environment()
 
     async def open_client() -> AsyncClient:
         from coordq.client import AsyncClient

@@ -31,7 +31,7 @@ LANGUAGES: Final = {".py": "python", ".lua": "lua", ".yaml": "yaml"}
 NO_HEADING: Final = "    options:\n      show_root_heading: false\n"
 
 NAME_PAGES: Final = {
-    "client": ("Client", ("coordq.connection", "coordq._sync.client")),
+    "client": ("Client", ("coordq.connection", "coordq._sync.client", "coordq.interfaces")),
     "agent": ("Agent", ("coordq.work.handlers.agent",)),
     "context": ("Context", ("coordq.work.handlers.context",)),
     "handlers": ("Handlers", ("coordq.work.handlers", "coordq.work.tasks.control_exceptions")),

@@ -119,6 +119,19 @@ with coordq.connect() as client:
     client.routing.configure(routes=routes, embedder="semantic")
     assert client.routing.route("I want my money back").route == "billing"
 """,
+    "metrics": """
+import subprocess
+assert "coordq_redis_up 1.0" in subprocess.check_output(["coordq", "metrics", "--once"], text=True)
+""",
+    "otel": """
+import coordq
+from coordq.integrations.opentelemetry import instrument
+from opentelemetry import trace
+instrument()
+span = trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))
+with coordq.connect() as client, trace.use_span(span):
+    assert "traceparent" in client.tasks.enqueue("job").get().spec.headers
+""",
     "sentry": """
 import coordq, coordq.testing, sentry_sdk
 from coordq.integrations.sentry import SentryMiddleware

@@ -15,7 +15,6 @@ LUA_KEYS = {
     "agent-workers": (
         "Which workers host an agent: ZSET of `<agent> <worker>`, all of score 0; shard 0 only."
     ),
-    "agents": "The registry of agents: HASH, name to record, see lua/lib/agents.lua; shard 0 only.",
     "agents:moved": (
         "The revision in which each agent last changed, or was deleted: ZSET; shard 0 only."
     ),
@@ -28,9 +27,6 @@ LUA_KEYS = {
     "breaker:<subject>": (
         "A circuit breaker: HASH, see lua/lib/breaker.lua, may expire; shard 0 only."
     ),
-    "breakers": (
-        "Subjects with a circuit breaker, and when each was last written: ZSET; shard 0 only."
-    ),
     "bucket:<slot>": "When a limit's bucket is full again: STRING, microseconds, expires.",
     "bus:call-nonce:<nonce>": "The reply of a call, for repeated calls: STRING, expires.",
     "bus:capacities": "Capacities of channels and patterns: HASH of `<entries> <bytes>`.",
@@ -38,7 +34,6 @@ LUA_KEYS = {
     "bus:channel-groups:<channel>": (
         "The groups of a channel: HASH of group to +, or - while it is being removed."
     ),
-    "bus:channels": "Channels and when each was last published to: ZSET, score in milliseconds.",
     "bus:consumer-extended:<consumer>": (
         "When a worker last extended all messages of a blocked child: STRING, expires."
     ),
@@ -46,7 +41,6 @@ LUA_KEYS = {
         "Consumers of all groups and their last calls: ZSET, score in milliseconds."
     ),
     "bus:consumers:<group>": "Consumers of a group and when each joined: HASH.",
-    "bus:dead": "Dead letters of the bus: STREAM, capped, see lua/lib/dead_letter_message.lua.",
     "bus:deferred:<group>|<route>": (
         "Messages that wait for one listener: ZSET, expires, see lua/lib/listener_delivery.lua."
     ),
@@ -124,9 +118,6 @@ LUA_KEYS = {
     "expired-lease-seen": (
         "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
     ),
-    "external-agents": (
-        "Agents outside workers: HASH of until when they count as online, and load; shard 0 only."
-    ),
     "flow:<flow_id>:graph": "A flow's steps and edges, for display: LIST of JSON.",
     "flows": "All flows and when each was created: ZSET, score in milliseconds.",
     "flows:ended": "Flows to be deleted, and when: ZSET, score in milliseconds.",
@@ -134,6 +125,8 @@ LUA_KEYS = {
         "A task has checked that the holders of its limit still run: STRING, expires; shard 0 only."
     ),
     "last-leader": "The last leader, and whether it resigned: STRING; shard 0 only.",
+    "leader-seen": "When a leader last led: STRING, milliseconds; shard 0 only.",
+    "bus:progress-groups": "The groups that subscribe to `task.progress`: SET.",
     "leader": "The leader of the supervisors: STRING, expires; shard 0 only.",
     "limit-invited:<slot>": (
         "Tasks for which a limit of several shards has reserved room: ZSET, expires."

@@ -136,7 +136,7 @@ class Client:
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         with features.loading:
-            from coordq.work.tasks.queues._sync.api import read_stats
+            from coordq.work.tasks.queues._sync.stats import read_stats
 
         return read_stats(self.engine)
 

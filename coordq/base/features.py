@@ -151,6 +151,13 @@ FEATURES: Final = {
             "explain_task_or_job": "coordq.integrations.rq.views.explain:explain_task_or_job",
         },
     ),
+    "opentelemetry": Feature(parts={"start_tracing": "coordq.integrations.opentelemetry:start"}),
+    "metrics": Feature(
+        parts={
+            "metrics_exporter": "coordq.interfaces.metrics.exporter:MetricsExporter",
+            "render_metrics": "coordq.interfaces.metrics.collector:render",
+        }
+    ),
 }
 CLIENT_ATTRIBUTES: Final = {
     name: path for feature in FEATURES.values() for name, path in feature.client.items()

@@ -32,6 +32,29 @@ def rq_key_prefix() -> str:
     return os.environ.get("RQ_KEY_PREFIX") or "rq"
 
 
+def wants_traces() -> bool:
+    """Whether the variables of OpenTelemetry name a destination for spans, and allow coordq's."""
+    named = ("TRACES_EXPORTER", "EXPORTER_OTLP_ENDPOINT", "EXPORTER_OTLP_TRACES_ENDPOINT")
+    return (
+        any(map(_otel, named))
+        and bool(trace_exporters())
+        and _otel("SDK_DISABLED") != ["true"]
+        and "coordq" not in _otel("PYTHON_DISABLED_INSTRUMENTATIONS")
+    )
+
+
+def trace_exporters() -> list[str]:
+    """The exporters of spans that these variables ask for, by the names of their entry points."""
+    protocol = _otel("EXPORTER_OTLP_TRACES_PROTOCOL") or _otel("EXPORTER_OTLP_PROTOCOL")
+    otlp = "otlp_proto_grpc" if protocol == ["grpc"] else "otlp_proto_http"
+    names = _otel("TRACES_EXPORTER") or ["otlp"]
+    return [otlp if name == "otlp" else name for name in names if name != "none"]
+
+
+def _otel(name: str) -> list[str]:
+    return os.environ.get(f"OTEL_{name}", "").lower().replace(",", " ").split()
+
+
 def project_folder() -> Path:
     """The project that this process belongs to; each has an embedded server of its own.
 

@@ -36,3 +36,13 @@ def claim_idle(root: str, worker: str) -> str:
 def external_claimants(root: str) -> str:
     """The last 200 agents outside workers that asked for tasks: ZSET for a day, on each shard."""
     return f"{root}external-claimants"
+
+
+def agents(root: str) -> str:
+    """The registry of agents: HASH, name to record, see lua/lib/agents.lua; shard 0 only."""
+    return f"{root}agents"
+
+
+def external_agents(root: str) -> str:
+    """Agents outside workers: HASH of until when they count as online, and load; shard 0 only."""
+    return f"{root}external-agents"

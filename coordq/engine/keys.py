@@ -251,3 +251,13 @@ def task_durations(root: str) -> str:
 def topology(root: str) -> str:
     """The topology of agents: HASH, see lua/topology/set.lua; shard 0 only."""
     return f"{root}topology"
+
+
+def breakers(root: str) -> str:
+    """Subjects with a circuit breaker, and when each was last written: ZSET; shard 0 only."""
+    return f"{root}breakers"
+
+
+def counters(root: str) -> str:
+    """Counts of rare events, conflicts, verdicts and sessions, for metrics: HASH."""
+    return f"{root}counters"

@@ -20,7 +20,10 @@ local old = redis.call('ZCOUNT', key, '-inf', fresh)
 if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
 local reached, seen = { ARGV[2] }, { [ARGV[2]] = true }
 for _, channel in ipairs(reached) do -- grows meanwhile
-  if channel == ARGV[1] then return 1 end
+  if channel == ARGV[1] then
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock channels', 1)
+    return 1
+  end
   for _, target in ipairs(left > 0 and redis.call('ZRANGEBYSCORE', prefix .. channel, fresh, '+inf', 'LIMIT', 0, left) or {}) do
     left = left - 1
     if not seen[target] then seen[target], reached[#reached + 1] = true, target end

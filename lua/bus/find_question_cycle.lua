@@ -96,6 +96,7 @@ for _, wait in ipairs(reached) do -- grows meanwhile
       step = step.asker
     end
     for at = 2, #ARGV do redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at]) end
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock questions', 1)
     return { ARGV[1], cycle }
   end
   for _, name in ipairs(wait.needs) do

@@ -3,12 +3,13 @@ bus/list_channels: returns channels that hold messages, or did lately, those use
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  name      one channel; "" for all
+ARGV[1]  names     "channel channel ..."; "" for all
 ARGV[2]  offset    how many to skip
 ARGV[3]  limit     how many, 1 to 500
 
-Returns  {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out, {group, + or -, ...}}, ...}
-         a single channel is also returned when it only has a capacity of its own; used_ms is 0 then
+Returns  {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out, {group, + or -, ...}, full_ms}, ...}
+         full_ms: when a publisher that waits for room last found it full, 0 for never;
+         a channel that is named is also returned when it only has a capacity of its own; used_ms is 0 then
 
 Capacities are those that apply to the next message, even if the channel has not been brought up to date.
 ]]
@@ -26,15 +27,15 @@ local function describe(name, used)
   end
   return { name, used, counts[1], counts[2], counts[3], channel.b, channel.max, channel.bytes, channel.published,
     channel.removed,
-    redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name) }
+    redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name), math.max(channel.c, channel.n, channel.l) }
 end
 
 local found, key = {}, KEYS[1] .. 'bus:channels'
-if ARGV[1] ~= '' then
-  local used = redis.call('ZSCORE', key, ARGV[1]) or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', ARGV[1]) == 1
-    and '0'
-  return used and { describe(ARGV[1], used) } or {}
+for name in string.gmatch(ARGV[1], '[^ ]+') do
+  local used = redis.call('ZSCORE', key, name) or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 and '0'
+  if used then found[#found + 1] = describe(name, used) end
 end
+if ARGV[1] ~= '' then return found end
 local page = redis.call('ZREVRANGE', key, ARGV[2], ARGV[2] + ARGV[3] - 1, 'WITHSCORES')
 for i = 1, #page, 2 do found[#found + 1] = describe(page[i], page[i + 1]) end
 return found

@@ -67,5 +67,6 @@ if not state then
 end
 redis.call('HINCRBY', key, 'total', #ids)
 redis.call('HINCRBY', key, 'left', #ids)
+write_counters()
 write_events()
 return 'ok'

@@ -59,6 +59,7 @@ local function write_steps(steps)
     local queue, name = string.match(step.spec, '^([^ ]+) ([^ ]+)')
     register_route(step.spec)
     queues[queue] = true
+    change_counter(queue, 'waiting', 1)
     add_event(step.id, 'waiting', { version = 1, fence = '0', queue = queue, name = name })
   end
   for queue in pairs(queues) do redis.pcall('SADD', KEYS[1] .. 'queues', queue) end

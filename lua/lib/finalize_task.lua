@@ -148,6 +148,7 @@ end
 local function remove_from_backlog(task)
   if task.state == 'p' then return get_waits().remove(task) end
   if task.state == 'w' then
+    change_counter(task.queue, 'waiting', -1)
     if option(task, 'f') then return end
     redis.call('ZREM', KEYS[1] .. 'waiting', task.id)
     redis.call('UNLINK', KEYS[1] .. 'pending-parents:' .. task.id)

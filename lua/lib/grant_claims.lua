@@ -42,9 +42,11 @@ local function count_starts(starts)
   for tenant, amount in pairs(starts) do redis.pcall('HINCRBY', KEYS[1] .. 'tenant-starts', tenant, amount) end
 end
 
--- tasks: records in state q, with id. Returns {id, record, ...}.
+-- tasks: records in state q, with id. Returns {id, record, ...}, and for how many ms the one in the middle was ready.
 local function grant_claims(tasks, claimant, nonce, lease_ms)
   if #tasks == 0 then return {} end
+  local middle = tasks[math.ceil(#tasks / 2)]
+  local waited_ms = math.max(0, now - (middle.since == '0' and ready_ms_of(middle.id) or middle.since))
   local worker = string.match(claimant, '^[^:]+')
   local first = reserve_fences(#tasks)
   local sets, leases, reply, members, starts = {}, {}, {}, {}, {}
@@ -69,7 +71,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   redis.call('ZADD', KEYS[1] .. 'lease', unpack(leases))
   redis.call('SET', KEYS[1] .. 'claimant:' .. claimant, nonce .. ' ' .. table.concat(members, ' '),
     'PX', lease_ms * 2)
-  return reply
+  return reply, waited_ms
 end
 
 -- Returns what the claimant was given under this nonce before and still holds; or nil.

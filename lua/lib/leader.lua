@@ -2,7 +2,7 @@
 lib/leader: lists the supervisors, and reads who leads them; shard 0 only.
 
 STRING leader, `<name> <epoch> <since_ms> <settings>`, expires with the leader's lease. STRING last-leader,
-`<name>` or `<name> resigned`, still names the last winner after that.
+`<name>` or `<name> resigned`, still names the last winner after that, and STRING leader-seen says when it last led.
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -32,7 +32,14 @@ local function describe_predecessor(name)
   return ' after ' .. predecessor .. (resigned ~= '' and ' resigned' or ' went silent')
 end
 
+local function note_leading()
+  redis.call('SET', KEYS[1] .. 'leader-seen', string.format('%.0f', now))
+end
+
+-- To be called before note_leading.
 local function announce_leader(name, epoch)
+  local seen = tonumber(redis.call('MGET', KEYS[1] .. 'leader-seen')[1] or now) or now
+  redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'election-ms', string.format('%.0f', math.max(0, now - seen)))
   add_leader_event(epoch, 'leader-elected', name, 'leads with epoch ' .. epoch .. describe_predecessor(name))
   redis.call('SET', KEYS[1] .. 'last-leader', name)
 end

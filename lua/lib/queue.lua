@@ -6,7 +6,7 @@ HASH queue:<name>
              when tenants do not take turns
   share      on several shards: "<version> <tasks> <bytes> <locked_until>", see shards/backlog_share
   wanted     when a producer last found the queue full, in milliseconds
-  ready, scheduled, running, bytes (spec and arguments of waiting tasks): current values
+  waiting, scheduled, ready, running, suspended, bytes (spec and arguments of ready and scheduled tasks): current values
   enqueued, started, succeeded, failed, cancelled, retried, reclaimed (expired leases), parked (had to wait for
   a limit), invited (became ready again after that): totals since the queue was first used
 

@@ -8,6 +8,7 @@ local function remove_group(group, why)
   if redis.call('HDEL', KEYS[1] .. 'bus:groups', group) == 0 then return 0 end
   redis.call('HDEL', KEYS[1] .. 'bus:patterns', group)
   redis.call('HDEL', KEYS[1] .. 'bus:explicit-settings', group)
+  redis.call('SREM', KEYS[1] .. 'bus:progress-groups', group)
   redis.call('UNLINK', KEYS[1] .. 'bus:group-versions:' .. group)
   redis.call('HSET', KEYS[1] .. 'bus:removed-groups', group, why)
   redis.call('INCR', KEYS[1] .. 'bus:version')

@@ -83,7 +83,9 @@ local function get_retention()
     to_review[#to_review + 1], retention.pending = id, true
   end
 
-  local function delete_record(id)
+  -- task: its record, if that can be read. Only the steps of a flow that never started are deleted while they wait.
+  local function delete_record(id, task)
+    if task and task.state == 'w' then change_counter(task.queue, 'waiting', -1) end
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
@@ -100,7 +102,7 @@ local function get_retention()
       holder, unfinished = needed_by(task)
     end
     if redis.call('EXISTS', key('needs:', id)) == 1 then retention.review(id) end
-    if not holder then return delete_record(id) end
+    if not holder then return delete_record(id, task) end
     write_flag(task, 'p')
     if how and how.keep_listed and unfinished then return holder end
     redis.call('ZREM', KEYS[1] .. 'dead', id)

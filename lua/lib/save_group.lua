@@ -3,7 +3,9 @@ lib/save_group: creates a consumer group, or changes its settings and patterns.
 
 HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or bus/subscribe has named,
 by their position in lib/group. Listeners use them instead of their defaults. They are removed with the group.
+SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written for them.
 ]]
+--- @include lib/topic
 local function get_explicit_settings(group)
   local named, LEAST, MOST = {}, { 100, 1, 0, 0, 0 }, { 86400000, 1000, 1, 1, 315360000000 }
   for at, value in string.gmatch(redis.call('HGET', KEYS[1] .. 'bus:explicit-settings', group) or '', '([1-5])=(%d+)') do
@@ -34,7 +36,11 @@ local function save_group(group, settings, wants_events)
   else
     redis.call('HSET', KEYS[1] .. 'bus:patterns', group, patterns)
   end
+  redis.call('SREM', KEYS[1] .. 'bus:progress-groups', group)
   if wants_events then
+    for pattern in string.gmatch(patterns, '[^ ]+') do
+      if topic_matches(pattern, 'task.progress') then redis.call('SADD', KEYS[1] .. 'bus:progress-groups', group) end
+    end
     redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'events', group, '$', 'MKSTREAM')
   elseif before then
     redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)

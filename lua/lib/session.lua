@@ -24,6 +24,11 @@ ZSET bus:sessions:of:<name>: open sessions of a participant
 local SESSION_FIELDS = { 'state', 'about', 'by', 'opened', 'closed', 'why', 'turn', 'bytes', 'turns', 'most', 'people',
   'order', 'next', 'idle', 'ttl', 'until' }
 
+-- what: sessions (those that are open) or participants (of these).
+local function count_sessions(what, by)
+  redis.pcall('HINCRBY', KEYS[1] .. 'counters', what, by)
+end
+
 local function load_session(id)
   local read = redis.call('HMGET', KEYS[1] .. 'bus:session:' .. id, unpack(SESSION_FIELDS))
   if not read[1] then return nil end
@@ -110,6 +115,8 @@ local function close_session(session, why)
   redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'state', 'closed', 'why', why,
     'closed', string.format('%.0f', now))
   add_notice(session, 'closed', { why = why })
+  count_sessions('sessions', -1)
+  if #participants > 0 then count_sessions('participants', -#participants) end
   for _, participant in ipairs(participants) do
     redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. participant.name, session.id)
   end
@@ -141,6 +148,7 @@ local function add_participant(session, name, role, from)
   redis.call('XGROUP', 'CREATE', key, group, from .. '-0', 'MKSTREAM')
   redis.call('HSET', KEYS[1] .. 'bus:channel-groups:~' .. session.id, group, '+')
   write_participant(session, name, 'j', role)
+  count_sessions('participants', 1)
   redis.call('ZADD', KEYS[1] .. 'bus:sessions:of:' .. name, string.format('%.0f', now), session.id)
   if from < session.turn then mark_unread(group, 'n~' .. session.id, 1) end
 end

@@ -69,6 +69,11 @@ local function spawn_child(request, create)
   local holder = reply[1] == 'ok' and string.match(reply[2] or '', '^=(.+)$')
   if reply[1] ~= 'ok' or reply[2] == '-' or holder and strict ~= '' then return reply end
   redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. (holder or id))
+  local child = not holder and load_record(id)
+  if child and child.state == 'q' and child.since == '0' then -- its id has the time of its parent
+    child.since = now
+    redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
+  end
   -- read again: it has a new flag if the child waits for it
   get_retention().need(load_record(parent_id) or parent, mode == 'a' and (holder or id), not holder)
   return reply

@@ -27,8 +27,9 @@ local function make_waits()
   local waits = { find_path = find_path, keep_signal = keep_signal, take_signal = take_signal }
 --- @include lib/remote_waits
 
-  -- Returns the error of a task whose wait would close a cycle.
+  -- Counts a wait that would close a cycle, and returns the error of its task.
   function waits.cycle_error(path)
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock tasks', 1)
     local SHOWN_MAX = 20
     local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
     return { type = 'Refused (dependency-cycle)', reason = 'dependency-cycle', path = path, message = 'it would wait for ' .. way }
@@ -76,6 +77,7 @@ local function make_waits()
   -- Removes all that would resume the task.
   function waits.remove(task)
     local wait = waits.get(task)
+    if task.state == 'p' then change_counter(task.queue, 'suspended', -1) end
     redis.call('ZREM', KEYS[1] .. 'due', 'z' .. task.id)
     if not option(task, 'f') then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
     if wait and wait.kind == 'signal' then redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id) end
@@ -102,6 +104,7 @@ local function make_waits()
   end
 
   local function write_suspended(task, wait)
+    change_counter(task.queue, 'suspended', 1)
     task.state, task.version, task.since, task.worker = 'p', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     if not option(task, 'f') then redis.call('ZADD', KEYS[1] .. 'waiting', now, task.id) end

@@ -25,6 +25,7 @@ for at = 4, #ARGV, 2 do
   if redis.call('SADD', ids, ARGV[at]) == 1
     and redis.call('SISMEMBER', KEYS[1] .. 'plan-old-conflict-ids:' .. ARGV[1], ARGV[at]) == 0 then
     length, bytes, added = redis.call('RPUSH', list, ARGV[at + 1]), bytes + #ARGV[at + 1], added + 1
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'conflict ' .. (string.match(ARGV[at + 1], '"kind":"([%l-]+)"') or ''), 1)
   end
 end
 if added == 0 then return nil end

@@ -25,5 +25,6 @@ if plan.digest_reported ~= ARGV[2] then
   redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
     'plan-diverged - - ' .. (plan.digest_by or '?') .. ' has ' .. string.sub(plan.digest, 1, 12) .. ', '
     .. ARGV[4] .. ' has ' .. string.sub(ARGV[3], 1, 12) .. '\n' .. ARGV[1])
+  redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event plan-diverged', 1)
 end
 return 1

@@ -41,4 +41,5 @@ for at = 11, #ARGV, 2 do
   add_participant(session, ARGV[at], ARGV[at + 1], 0)
 end
 touch_session(session)
+count_sessions('sessions', 1)
 return { 'ok', '' }

@@ -36,6 +36,7 @@ local function leave()
   write_participant(session, name, 'l', role)
   if status == 'j' then
     remove_from_session(session.id, name)
+    count_sessions('participants', -1)
     add_notice(session, 'left', { name = name }, name)
     if #participants_of(session.id, 'j') == 0 then close_session(session, 'empty') end
   end

@@ -52,14 +52,15 @@ local function apply(id, ticket, what, detail)
   return nil
 end
 
-local reply = find_previous_grant(ARGV[1], ARGV[2])
+local reply, waited_ms = find_previous_grant(ARGV[1], ARGV[2]), nil
 if not reply then
   -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local tasks = {}
   for at = 4, #ARGV do tasks[#tasks + 1] = apply(string.match(ARGV[at], '^(%w+) (%d+) (%S+) (%S+)$')) end
-  reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+  reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[3]))
   flush_changes()
 end
 local next_due = get_limits().next_wake_ms
-return { reply, next_due and math.max(0, next_due - now) or -1, 0, redis.call('SCARD', KEYS[1] .. 'routes') }
+local wait_ms = next_due and math.max(0, next_due - now) or -1
+return { reply, wait_ms, 0, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms or -1 }

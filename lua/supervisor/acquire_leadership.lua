@@ -29,6 +29,7 @@ local name, lease_ms, floor = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local function write_leader(epoch, since, settings)
   redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. settings,
     'PX', lease_ms)
+  note_leading()
   return { 1, name, tonumber(epoch), lease_ms, tonumber(since), settings }
 end
 

@@ -39,6 +39,7 @@ if ARGV[8] ~= '' then
   local since = is_known and leader and leader.since or string.format('%.0f', now)
   redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. ARGV[8], 'PX', ARGV[5])
   if not is_known then announce_leader(name, epoch) end
+  note_leading()
 end
 note_majority(name, tonumber(ARGV[5]))
 return 1

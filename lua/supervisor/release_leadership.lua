@@ -21,6 +21,7 @@ local leader = get_leader()
 if not leader or leader.name ~= name then return 0 end
 redis.call('DEL', KEYS[1] .. 'leader', KEYS[1] .. 'handover')
 redis.call('SET', KEYS[1] .. 'last-leader', name .. ' resigned')
+note_leading()
 redis.call('RPUSH', KEYS[1] .. 'handover', name)
 redis.call('PEXPIRE', KEYS[1] .. 'handover', TOKEN_MS)
 add_leader_event(leader.epoch, 'leader-resigned', name, 'no longer leads; its epoch was ' .. leader.epoch)

@@ -10,5 +10,7 @@ ARGV[3]  detail    free text of one line
 Returns  the entry's stream id
 ]]
 --- @include lib/event
-return redis.call('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
+local position = redis.call('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
   ARGV[2] .. ' - - ' .. ARGV[3] .. '\n' .. ARGV[1])
+redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. ARGV[2], 1)
+return position

@@ -10,12 +10,25 @@ ARGV[3...]         log lines, oldest first, at most 200
 Returns  1 stored, 0 the claim is no longer held: nothing was changed
 
 The log keeps the last LINES_MAX lines; log and progress expire a day after the last output.
+Progress is also an event, with its JSON as the detail, while a group of the bus subscribes to task.progress.
 ]]
 local LINES_MAX = 1000
 local KEPT_MS = 86400000
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
 local id = string.sub(ARGV[1], 1, 22)
-if ARGV[2] ~= '' then redis.call('SET', KEYS[1] .. 'progress:' .. id, ARGV[2], 'PX', KEPT_MS) end
+if ARGV[2] ~= '' then
+  local key = KEYS[1] .. 'progress:' .. id
+  local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
+  local is_new = is_wanted and redis.call('MGET', key)[1] ~= ARGV[2]
+  redis.call('SET', key, ARGV[2], 'PX', KEPT_MS)
+  if is_new then
+--- @include lib/record
+--- @include lib/event
+    local task = load_record(id)
+    if task then add_event(id, 'progress', task, ARGV[2]) end
+    write_events()
+  end
+end
 if #ARGV > 2 then
   local key = KEYS[1] .. 'log:' .. id
   redis.call('RPUSH', key, unpack(ARGV, 3))

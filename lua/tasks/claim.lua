@@ -11,11 +11,12 @@ ARGV[5]  queues    "queue queue ...", in order of preference
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
                    #<code version>, see lib/reroute
 
-Returns  {{id, record, ...}, next_due_ms, more, routes[, {request, ...}]}
+Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it
          next_due_ms  from now until something is due, -1 when nothing is scheduled
          more         1 when there may be more for this claimant right now
          routes       how many routes with requirements there are: when this changes, read them again
+         waited_ms    for how long the task in the middle was ready; -1 without tasks, and in a repeated call
          request      only on several shards: a task that needs a permit first, see lib/shared_limits; it counts
                       towards want
 ]]
@@ -31,20 +32,20 @@ local function claim()
 --- @include lib/promote
 --- @include lib/grant_claims
   local reply, more = find_previous_grant(ARGV[1], ARGV[2]), 0
-  local next_due
+  local next_due, waited_ms
   -- fails here if somebody else's data is in the way, and not when tasks have left their lists
   redis.call('ZCARD', KEYS[1] .. 'lease')
   if not reply then
     next_due = promote()
     local tasks
     tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], tonumber(ARGV[3]), ARGV[1], next_due)
-    reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
+    reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
     if more == 1 then wake_others(ARGV[5], ARGV[6]) end
     flush_changes()
   end
   if limits_module then next_due = limits_module.next_due(next_due, #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
   local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
-  return { reply, wait_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), requests }
+  return { reply, wait_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms or -1, requests }
 end
 return claim()

@@ -18,7 +18,7 @@ ARGV[7...]         outcomes, each:
          body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
                    lib/limit_state
 
-Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes[, {request, ...}]}
+Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          verdict   "ok" stored | "duplicate" stored before by this claim |
                    "stale" the claim is no longer held: nothing was changed |
                    "dependency-cycle", "senseless-wait" for p: the task is a dead letter instead
@@ -157,20 +157,21 @@ local function finish()
   propagate_completions()
 
   local want = tonumber(ARGV[3])
-  local reply, more, next_due = {}, 0, nil
+  local reply, more, next_due, waited_ms = {}, 0, nil, nil
   if want > 0 then
     reply = find_previous_grant(ARGV[1], ARGV[2])
     if not reply then
       next_due = promote()
       local tasks
       tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], want, ARGV[1], next_due)
-      reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
+      reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
     end
   end
   flush_changes()
   if limits_module then next_due = limits_module.next_due(next_due, want == 0 or #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
   local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
-  return { verdicts, reply, wait_ms, more, want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1, requests }
+  local routes = want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1
+  return { verdicts, reply, wait_ms, more, routes, waited_ms or -1, requests }
 end
 return finish()

@@ -8,6 +8,7 @@ ARGV[2]  decision  id of the decision
 ARGV[3]  dissent   JSON, kept for an hour; while it exists, a repeated call has no effect
 ARGV[4]  counts    `<judge> <counter> <amount>` for each counter that grows, joined by spaces
 ARGV[5]  keep_s    for how many seconds the records of the group are kept from now
+ARGV[6]  outcome   decided, no-agreement or abandoned
 
 Returns  1, or 0 if the decision was recorded before
 ]]
@@ -25,4 +26,5 @@ for field, amount in string.gmatch(ARGV[4], '(%S+ %S+) (%d+)') do
   end
 end
 redis.call('EXPIRE', records, ARGV[5])
+redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'verdict ' .. ARGV[1] .. ' ' .. ARGV[6], 1)
 return 1

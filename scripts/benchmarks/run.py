@@ -16,6 +16,7 @@ from benchmarks import (
     flows,
     limits,
     listeners,
+    monitoring,
     report,
     routing,
     scaling,
@@ -73,6 +74,7 @@ STEPS: dict[str, Step] = {
     "plan-million": plans.million_edits,
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
+    "monitoring": monitoring.monitoring,
     "overhead": overhead.overhead,
     "thousand-agents": thousand_agents.thousand_agents,
 }
@@ -87,6 +89,7 @@ ONCE = (
     "verdicts",
     *("memory", "memory-million", "memory-postgres", "memory-quality"),
     "consensus",
+    "monitoring",
     "overhead",
     "thousand-agents",
 )

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -58,15 +58,16 @@ def worker(
     children: int = 1,
     concurrency: int = 100,
     agents: Path = _TARGET,
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a worker with so many children. agents: the file with its agents."""
+    """Runs a worker with so many children. agents: its agents' file. variables: its environment."""
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "coordq", "worker", str(agents), "--url", url),
             *("--processes", str(children), "--concurrency", str(concurrency)),
             *("--log-level", "warning"),
         ],
-        env=process_tree.environment(COORDQ_BENCH_RUN_TIMES=run_times.path),
+        env=process_tree.environment(COORDQ_BENCH_RUN_TIMES=run_times.path, **variables or {}),
         start_new_session=True,
     )
     try:

@@ -21,6 +21,7 @@ spec:
   template:
     metadata:
       labels: { app: coordq-worker }
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "8070" }
     spec:
       # longer than the drain timeout plus the 8 s that releasing unfinished tasks may take
       terminationGracePeriodSeconds: 75
@@ -82,6 +83,7 @@ spec:
   template:
     metadata:
       labels: { app: coordq-supervisor }
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "8071" }
     spec:
       # TERM hands over at once
       terminationGracePeriodSeconds: 10

@@ -15,7 +15,7 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.async_socket import AsyncSocketConnection
 from coordq.engine.sync_engine import RedisPyConnection, open_engine
 from coordq.errors import RedisUnreachable
-from coordq.work.tasks.queues.calls import get_namespace_stats
+from coordq.work.tasks.queues.calls import count_tasks
 from tests.chaos.execution_log import ExecutionLog
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
@@ -45,10 +45,7 @@ def test_three_hundred_clients_connect_and_reconnect_at_once(
             server.ask("RPUSH", f"{namespace}:bell", *range(CLIENTS))
 
             assert all(await asyncio.gather(*waiting))
-            assert (
-                len(await asyncio.gather(*(e.run(get_namespace_stats(0)) for e in engines)))
-                == CLIENTS
-            )
+            assert len(await asyncio.gather(*(e.run(count_tasks(0)) for e in engines))) == CLIENTS
 
     async def connect_client(stack: AsyncExitStack, number: int) -> AsyncEngine:
         opening = open_async_engine(

@@ -10,7 +10,7 @@ import pytest
 from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
 from coordq.errors import QueueFull, RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
-from coordq.work.tasks.queues.calls import get_namespace_stats, set_queue_options
+from coordq.work.tasks.queues.calls import count_tasks, set_queue_options
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.servers import Server
@@ -69,7 +69,7 @@ def test_concurrent_calls_open_a_bounded_number_of_connections(
     """A server limits its connections, and other clients need some too."""
 
     async def scenario(engine: AsyncEngine) -> None:
-        seen = await asyncio.gather(*(engine.run(get_namespace_stats(0)) for _ in range(500)))
+        seen = await asyncio.gather(*(engine.run(count_tasks(0)) for _ in range(500)))
         assert len(seen) == 500
         assert await connections(engine) <= CALLS_MAX
 

@@ -20,12 +20,14 @@ import coordq
 from _stage_docs import all_pages, commands, first_line
 from coordq import errors
 from coordq.base import features
+from coordq.base.metrics import RECORDED, Metric
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
+from coordq.interfaces.metrics import definitions
 from coordq.work.tasks.model import NEXT, TERMINAL
 from tests.lua_keys import LUA_KEYS
 
@@ -367,8 +369,30 @@ def command_table() -> str:
     return "\n".join(lines).rstrip()
 
 
+def metric_tables() -> str:
+    """Every metric with its labels, by who reports it."""
+    source = inspect.getsource(definitions)
+    scraped = {name: one for name, one in vars(definitions).items() if isinstance(one, Metric)}
+    own = [one for name, one in scraped.items() if f"{name}:" in source.partition("the fleet,")[0]]
+    tables = {
+        "The fleet": [one for one in scraped.values() if one not in own],
+        "Each worker and supervisor": own,
+        "Each process, also with `MetricsCollector`": list(RECORDED.values()),
+    }
+    lines = []
+    for title, metrics in tables.items():
+        lines += [f"### {title}", "", "| metric | type | labels | measures |", "|---|---|---|---|"]
+        for one in metrics:
+            lines.append(
+                f"| `{one.name}` | {one.kind} | {', '.join(one.labels)} | {one.description} |"
+            )
+        lines.append("")
+    return "\n".join(lines).rstrip()
+
+
 GENERATED: dict[str, Callable[[], str]] = {
     "docs/guides/tasks.md": states,
+    "docs/production/metrics.md": metric_tables,
     "docs/production/redis.md": key_table,
     "docs/reference/command-line.md": command_table,
     "docs/reference/client.md": error_table,

@@ -11,10 +11,18 @@ from typing import Any
 from uuid import uuid4
 
 from coordq import Client
+from coordq.base import clock, ids
 from coordq.engine import keys
 from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim, join_routes
 from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
+
+HOUR_MS = 3_600_000
+
+
+def id_from_an_hour_ago() -> str:
+    """An id with which a task counts as ready since then."""
+    return ids._encode(clock.now_ms() - HOUR_MS, 9) + ids.new_id()[9:]
 
 
 def claim_tasks(

@@ -19,6 +19,8 @@ COUNTER_OF_STATE = {
     TaskState.READY: "ready",
     TaskState.SCHEDULED: "scheduled",
     TaskState.RUNNING: "running",
+    TaskState.WAITING: "waiting",
+    TaskState.SUSPENDED: "suspended",
 }
 
 
@@ -76,7 +78,7 @@ def _counters(redis: Redis, root: str, names: list[str], tasks: dict[str, Task])
             continue
         flat = redis("HGETALL", root + name)
         fields = {flat[at].decode(): flat[at + 1] for at in range(0, len(flat), 2)}
-        for field in ("ready", "scheduled", "running", "bytes"):
+        for field in (*COUNTER_OF_STATE.values(), "bytes"):
             counted[name.removeprefix("queue:"), field] = int(fields.get(field, 0))
     assert +counted == expected, "counters"
     assert all(amount >= 0 for amount in counted.values()), "no counter is negative"

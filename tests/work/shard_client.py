@@ -29,6 +29,7 @@ from coordq.work.tasks.model import Task
 from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.queues import calls as queue
+from coordq.work.tasks.queues._sync.stats import read_stats
 from coordq.work.tasks.queues.calls import Queue
 from tests.work.shard_audit import audit
 
@@ -193,12 +194,14 @@ class ShardClient:
         return self.engine.run(queue.purge_queue(self.shard, name, limit=limit))
 
     def stats(self) -> queue.NamespaceStats:
-        """Statistics of the shard."""
-        return self.engine.run(queue.get_namespace_stats(self.shard))
+        """Statistics of the namespace."""
+        return read_stats(self.engine)
 
     def queue(self, name: str = "default") -> Queue:
-        """One queue of the statistics."""
-        return next(each for each in self.stats().queues if each.name == name)
+        """The shard's part of a queue."""
+        ((_, fields, age_ms),) = self.engine.run(queue.get_queues(self.shard, [name]))
+        assert fields is not None
+        return queue.read_queue(name, fields, age_ms)
 
     def details(self, task_id: str) -> TaskDetails:
         """A task and its surroundings."""

@@ -18,12 +18,11 @@ from typing import Any, Final, TypeVar
 from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.consensus.model import (
     VALUE_BYTES_MAX,
-    WRITE_ID_BYTES,
     ConsensusStoreProtocol,
     Register,
-    RegisterWrite,
     WriteResult,
 )
+from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, Call, chunks
@@ -199,9 +198,10 @@ class FleetStore:
         return await self.run(lambda store: store.read(self.key(name), timeout_s=self.timeout_s))
 
     async def _write(self, name: str, value: bytes, version: int) -> WriteResult:
-        write = RegisterWrite(value, version, secrets.token_bytes(WRITE_ID_BYTES))
         return await self.run(
-            lambda store: store.compare_and_set(self.key(name), write, timeout_s=self.timeout_s)
+            lambda store: RegisterScope(store, self.key(""), self.timeout_s).write(
+                name, value, version
+            )
         )
 
 

@@ -18,7 +18,7 @@ import random
 from collections.abc import Awaitable, Iterable
 from typing import Final, TypeVar
 
-from coordq.base import clock
+from coordq.base import clock, metrics
 from coordq.coordination.consensus.model import (
     WRITE_ID_BYTES,
     ConsensusStoreProtocol,
@@ -26,7 +26,7 @@ from coordq.coordination.consensus.model import (
     RegisterWrite,
     WriteResult,
 )
-from coordq.errors import Conflict
+from coordq.errors import Conflict, CoordqError
 
 T = TypeVar("T")
 PAGE: Final = 16
@@ -61,7 +61,18 @@ class RegisterScope:
     async def write(self, key: str, value: bytes | None, if_version: int) -> WriteResult:
         """Makes a new compare-and-set. Raises NoMajority, OutcomeUnknown."""
         write = RegisterWrite(value, if_version, os.urandom(WRITE_ID_BYTES))
-        return await self.store.compare_and_set(self.prefix + key, write, timeout_s=self.timeout_s)
+        began = clock.monotonic()
+        try:
+            result = await self.store.compare_and_set(
+                self.prefix + key, write, timeout_s=self.timeout_s
+            )
+        except CoordqError:
+            metrics.CONSENSUS_WRITES.add(1, "failed")
+            raise
+        metrics.CONSENSUS_WRITES.add(1, "committed" if result.written else "conflict")
+        if result.written:
+            metrics.COMMIT_DURATION.observe(clock.monotonic() - began)
+        return result
 
     async def wait_for_change(self, key: str, version: int, timeout_s: float) -> Register | None:
         """Returns a state newer than `version`; None after `timeout_s`, which may be infinite."""

@@ -32,7 +32,8 @@ def record_decision(tally: VoteTally, *, abandoned: bool = False) -> Call[bool]:
         if (amount := getattr(record, counter))
     )
     dissent = canonical_json(plain(to_dissent_views(tally.dissent())))
-    args = (tally.decision.judge_list.group, tally.decision.id, dissent, counts, KEEP_S)
+    outcome = tally.outcome or "abandoned"
+    args = (tally.decision.judge_list.group, tally.decision.id, dissent, counts, KEEP_S, outcome)
     return Call("verdicts/record", 0, args, bool)
 
 

@@ -36,3 +36,13 @@ def marker(root: str, group: str) -> str:
 def replies(root: str, requester: str) -> str:
     """Replies to a client's requests: STREAM, capped, expires."""
     return f"{root}bus:replies:{requester}"
+
+
+def channels(root: str) -> str:
+    """Channels and when each was last published to: ZSET, score in milliseconds."""
+    return f"{root}bus:channels"
+
+
+def dead_letters(root: str) -> str:
+    """Dead letters of the bus: STREAM, capped, see lua/lib/dead_letter_message.lua."""
+    return f"{root}bus:dead"

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic_core import from_json, to_json
 
+from coordq.base import tracing
 from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import TRACEPARENT
@@ -187,7 +188,7 @@ def new_template(
         "kind": kind if kind != "message" else "",
         "correlation_id": correlation_id,
         "causation_id": causation_id,
-        "trace": trace,
+        "trace": tracing.current_context().get("traceparent", "") if trace == "" else trace,
         "schema": "" if type(schema) is int and schema == 1 else schema,
         "reply_to": reply_to,
         "topology_version": topology_version or "",

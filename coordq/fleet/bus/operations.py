@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 from uuid import uuid4
 
+from coordq.base import metrics
 from coordq.base.blocking_waits import current_message_claim, waiting
 from coordq.base.clock import monotonic
 from coordq.engine import keys
@@ -152,7 +153,9 @@ async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
 
 async def _wait_for_room(
     engine: AsyncEngine, shard: int, message: OutgoingMessage, left_s: float
-) -> Any:
+) -> None:
     space = bus_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
     block_s = min(left_s, BLOCK_S)
-    return await engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)
+    began = monotonic()
+    await engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)
+    metrics.PUBLISH_BLOCKED.add(monotonic() - began)

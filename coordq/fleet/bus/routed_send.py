@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from coordq.base import tracing
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import AgentNotFound, ChannelFull, NoRoute, Refused
 from coordq.fleet.agents.directory import AWAY
@@ -175,8 +176,11 @@ class RoutedSend:
         envelope = self.request.envelope
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
-        message = publishing.new_message(self._engine.shards, channel, self.request.body, envelope)
-        return (await publish_messages(self._engine, [message], self.request.policy))[0]
+        with tracing.sending("publish", channel) as note:
+            shards, request = self._engine.shards, self.request
+            message = publishing.new_message(shards, channel, request.body, envelope)
+            note([message])
+            return (await publish_messages(self._engine, [message], request.policy))[0]
 
     def _reasons(self, one: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
         agent = self._directory.get(one.route)

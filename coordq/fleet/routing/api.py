@@ -9,6 +9,7 @@ from functools import partial
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Self
 
+from coordq.base import clock, metrics, tracing
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
@@ -74,10 +75,17 @@ class AsyncRoutingAPI(AsyncAPIBase):
         from coordq.fleet.routing.model import check_text
 
         check_text(text)
-        await self._refresh()
-        router = self.context.router.current
-        decide = partial(router.route, text, top=top, among=among, fresh=fresh)
-        return decide() if self.context.router.is_quick else await run_in_thread(decide)
+        began = clock.monotonic()
+        with tracing.routing() as note:
+            await self._refresh()
+            router = self.context.router
+            decide = partial(router.current.route, text, top=top, among=among, fresh=fresh)
+            decision = decide() if router.is_quick else await run_in_thread(decide)
+            note(decision)
+        cache = "miss" if decision.cached == "no" else "hit"
+        metrics.ROUTING_DECISIONS.add(1, "bypass" if fresh or among is not None else cache)
+        metrics.ROUTING_DURATION.observe(clock.monotonic() - began)
+        return decision
 
     async def routes(self) -> Mapping[str, Route]:
         """Returns all that a text can be routed to now, with the texts that describe it."""

@@ -24,8 +24,8 @@ from coordq.fleet.supervisor.spawner_registry import (
 from coordq.work.process.redis_outages import OutageLog, call_until_answered, last_call
 from coordq.work.tasks.calls.heartbeat import release_worker_claims
 from coordq.work.tasks.events.model import add_event
-from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.tasks.queues.stats import read_stats
 from coordq.work.worker.remote_commands import reply_to_command
 
 BEAT_S: Final = 2.0
@@ -106,14 +106,10 @@ class RedisGateway:
     async def read_stats(self) -> NamespaceStats | None:
         """The queues and workers; None if Redis does not answer."""
         try:
-            parts = [
-                await self._engine.run(calls.get_namespace_stats(shard, skip_unreadable=True))
-                for shard in range(self._engine.shards)
-            ]
+            return await read_stats(self._engine)
         except CoordqError as error:
             self._outage.failed(error)
             return None
-        return calls.merge_stats(parts)
 
     async def supervisors(self) -> list[str]:
         """The names of the supervisors that have campaigned lately."""

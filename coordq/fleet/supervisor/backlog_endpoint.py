@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordq.engine.async_engine import AsyncEngine
-from coordq.work.tasks.queues.calls import Queue, get_namespace_stats, merge_stats
+from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.stats import read_queues
 
 
 class BacklogEndpoint:
@@ -27,14 +28,7 @@ class BacklogEndpoint:
     async def page(self, query: dict[str, list[str]]) -> dict[str, Any]:
         """The answer to a request. Raises RedisUnreachable."""
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
-        shards = range(self._engine.shards)
-        seen = merge_stats(
-            [
-                await self._engine.run(get_namespace_stats(shard, skip_unreadable=True))
-                for shard in shards
-            ]
-        )
-        chosen = [queue for queue in seen.queues if not wanted or queue.name in wanted]
+        chosen = await read_queues(self._engine, wanted or None)
         return {**measure(chosen), "queues": {queue.name: measure([queue]) for queue in chosen}}
 
 

@@ -57,7 +57,6 @@ class Supervisor:
         self._tasks = BackgroundTasks(self._on_failure)
         self._failed = False
         self._election: LeaderElection
-        self._health: HealthServer
 
     async def run(self) -> int:
         """Run until told to stop; returns the exit code."""
@@ -71,8 +70,10 @@ class Supervisor:
 
     async def _run(self, engine: AsyncEngine) -> int:
         self._election = self._new_election(engine)
-        self._health = HealthServer(self._health_status, {"/backlog": BacklogEndpoint(engine).page})
-        await self._health.start(self._settings.health_host, self._settings.health_port, log=_log)
+        pages = {"/backlog": BacklogEndpoint(engine).page}
+        health = HealthServer(self._health_status, engine, "supervisor", pages)
+        if self._settings.health_port is not None:
+            await health.start(self._settings.health_host, self._settings.health_port, log=_log)
         self._watch_signals()
         self._gossip.publish(self._gossip_status)
         _log.info("started: pid %d, Redis %s", os.getpid(), engine.address)
@@ -81,7 +82,7 @@ class Supervisor:
         failed = self._failed
         await self._tasks.close()
         await self._election.resign()
-        await self._health.close()
+        await health.close()
         _log.info("ended")
         return 1 if failed else 0
 

@@ -40,10 +40,12 @@ class GlobalOptions:
 
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
+        from coordq.base.tracing import start_from_environment
         from coordq.connection import connect
         from coordq.work.process.logs import set_last_resort
 
         set_last_resort()
+        start_from_environment(own_process=True)
         return connect(
             self.url,
             namespace=self.namespace,

@@ -59,6 +59,7 @@ SECTIONS: Final[Sections] = {
             "fleet.supervisor",
             "Elect a leader that runs schedules, watches workers and takes back expired claims.",
         ),
+        "metrics": CommandSpec("fleet.metrics", "Serve the metrics of the fleet for Prometheus."),
         "agent": CommandSpec("fleet.agents", "Find, register and describe agents."),
         "bus": CommandSpec("fleet.bus.messages", "Send and read messages between agents."),
     },

@@ -50,7 +50,11 @@ process_options = option_group(
         "Members to join besides those in Redis, also COORDQ_GOSSIP.",
         default="",
     ),
-    option("--health-port", "Port for /healthz; 0: any free port.", type=click.IntRange(0, 65535)),
+    option(
+        "--health-port",
+        "Port for /healthz and /metrics; 0: any free port.",
+        type=click.IntRange(0, 65535),
+    ),
     option("--health-host", default="127.0.0.1"),
     log_options,
     option("--spawner-fds", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),

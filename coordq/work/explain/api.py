@@ -23,7 +23,7 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.model import Task, TaskState, read_task
-from coordq.work.tasks.queues.api import read_stats
+from coordq.work.tasks.queues.stats import read_workers
 
 
 async def explain_task(engine: AsyncEngine, task_id: str) -> str:
@@ -42,14 +42,14 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     if engine.shards > 1 and (wait := details.limit_wait):
         wait = await _among_all_shards(engine, shard_of(task_id), wait)
         details = replace(details, limit_wait=wait)
-    seen = await read_stats(engine)
+    workers = await read_workers(engine)
     shard = shard_of(task_id)
     stopped: bytes | None = await engine.execute(
         shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
     )
     is_ready = details.task.state is TaskState.READY
     claimants = await active_claimants(engine) if is_ready else set()
-    return explain(details, seen.workers, claimants=claimants, stopped=parse_read_only(stopped))
+    return explain(details, workers, claimants=claimants, stopped=parse_read_only(stopped))
 
 
 async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import tracing
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
@@ -125,8 +126,13 @@ class AsyncFlowsAPI(AsyncAPIBase):
         """
         plan = to_plan(flow, self._shards)
         check_choice("durability", durability, ("primary", "replica"))
-        for call in calls.stage_pages(plan, force=force):
-            await self._engine.run(call)
+        with tracing.sending("run_flow", plan.name) as note:
+            for call in calls.stage_pages(plan, force=force):
+                await self._engine.run(call)
+            note([plan])
+            return await self._start(plan, force=force, durability=durability)
+
+    async def _start(self, plan: FlowPlan, *, force: bool, durability: str) -> AsyncFlowHandle:
         launch = calls.start(plan, force=force)
         if durability == "primary":
             await self._engine.run(launch)

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from coordq.base import tracing
+from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner
-from coordq.base.names import TRACEPARENT, check_key, check_name
+from coordq.base.names import check_key, check_name
 from coordq.base.number_validation import whole
 from coordq.errors import CoordqError, InvalidOption
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
@@ -135,17 +137,11 @@ class MessagingContext:
     def _origin(self) -> dict[str, str]:
         """Cause, correlation and trace of what the handler sends."""
         claim, message = self._claim, self.message
-        if message is not None:
-            correlation = message.correlation_id or claim.id
-            return {"causation_id": claim.id, "correlation_id": correlation, "trace": message.trace}
-        trace = (getattr(claim.spec, "headers", None) or {}).get("traceparent", "")
-        return {
-            "causation_id": claim.id,
-            "correlation_id": claim.spec.flow or claim.id,
-            "trace": trace
-            if TRACEPARENT.match(trace)
-            else "",  # the producer may have sent anything
-        }
+        correlation = claim.spec.flow if message is None else message.correlation_id
+        # The bus takes the current span. That of a batch belongs to another task.
+        in_own_span = tracing.tracer is not None and current_claims.get() == (claim,)
+        trace = "" if in_own_span else tracing.context_of(claim).get("traceparent", "")
+        return {"causation_id": claim.id, "correlation_id": correlation or claim.id, "trace": trace}
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """An id that is the same for a repeat, and differs between handlers of one message."""

@@ -1,11 +1,12 @@
-"""Serves the health of a worker or supervisor over HTTP: GET /healthz and GET /readyz.
+"""Serves the health and the metrics of a process over HTTP.
 
 | | 200 | 503 |
 | --- | --- | --- |
 | /healthz | Redis answered within a lease, all children live and run | else: restart the process |
 | /readyz | it is healthy, claims, and at least one child serves | else: not yet, or not any more |
 
-The body gives the reasons, as JSON. Further pages can be added.
+The body gives the reasons, as JSON. Further pages can be added, such as /metrics. The standard
+library reads each request in a thread; pages are made on the event loop.
 """
 
 from __future__ import annotations
@@ -13,89 +14,143 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import socket
+import socketserver
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import CancelledError
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 from urllib.parse import parse_qs
 
+from coordq.base import features
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidOption
 
 REQUEST_S: Final = 5.0
-_REASONS: Final = {
-    200: "OK",
-    404: "Not Found",
-    405: "Method Not Allowed",
-    503: "Service Unavailable",
-}
+"""How long a client may be silent."""
+PAGE_S: Final = 20.0
+_PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Facts = Callable[[], dict[str, Any]]
-Page = Callable[[dict[str, list[str]]], Awaitable[dict[str, Any]]]
-"""Returns the answer for a query's parameters; a CoordqError is answered with 503."""
+Page = Callable[[dict[str, list[str]]], Awaitable[dict[str, Any] | bytes]]
+"""Returns JSON or metrics for a query's parameters; a CoordqError is answered with 503."""
+Answer = tuple[HTTPStatus, dict[str, Any] | bytes]
+
+_log = logging.getLogger("coordq")
 
 
 class HealthServer:
-    """Serves the two paths from the status's `healthy` and `ready`, and further pages."""
+    """Serves the two paths from the status's `healthy` and `ready`, /metrics, and further pages.
 
-    def __init__(self, facts: Facts, pages: Mapping[str, Page] | None = None) -> None:
+    Args:
+        facts: Returns the status of the process.
+        engine: The namespace that the process serves.
+        role: "worker", "supervisor" or "metrics"; it decides what /metrics contains.
+        pages: Further pages by path.
+    """
+
+    def __init__(
+        self,
+        facts: Facts,
+        engine: AsyncEngine,
+        role: str,
+        pages: Mapping[str, Page] | None = None,
+    ) -> None:
         self._facts = facts
-        self._pages = pages or {}
-        self._server: asyncio.Server | None = None
+        self._exporter = features.load_part("metrics_exporter")(engine, role, facts)
+        self._pages = {"/metrics": self._exporter.page, **(pages or {})}
+        self._server: _Server | None = None
 
-    async def start(self, host: str, port: int | None, *, log: logging.Logger) -> None:
-        """Listen and log the address, if there is a port. Raises InvalidOption."""
-        if port is not None:
-            log.info("health at http://%s:%d/healthz", host, await self.open(host, port))
+    async def start(self, host: str, port: int, *, log: logging.Logger) -> None:
+        """Listen and log the address. Raises InvalidOption."""
+        log.info("health at http://%s:%d/healthz", host, await self.open(host, port))
 
     async def open(self, host: str, port: int) -> int:
         """Listen; returns the port, which is a free one for `port` 0. Raises InvalidOption."""
+        loop = asyncio.get_running_loop()
+
+        def answer(target: str) -> Answer:
+            return asyncio.run_coroutine_threadsafe(self._answer(target), loop).result(PAGE_S)
+
         try:
-            self._server = await asyncio.start_server(self._serve, host, port)
+            server = self._server = _Server(host, port, answer)
         except OSError as error:
             raise InvalidOption(
                 f"Health checks cannot be served at {host}:{port}: {error.strerror or error}.",
                 option="health_port",
             ) from error
-        return int(self._server.sockets[0].getsockname()[1])
+        loop.add_reader(server.fileno(), server.handle_request)
+        return int(server.socket.getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening."""
         if self._server is not None:
-            self._server.close()
+            asyncio.get_running_loop().remove_reader(self._server.fileno())
+            self._server.server_close()
+        await self._exporter.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            async with asyncio.timeout(REQUEST_S):
-                request = await reader.readuntil(b"\r\n")
-                while (await reader.readuntil(b"\r\n")) != b"\r\n":
-                    pass
-                writer.write(await self._answer(request))
-                await writer.drain()
-        except (OSError, ValueError, EOFError, TimeoutError, asyncio.LimitOverrunError):
-            pass
-        finally:
-            writer.close()
-
-    async def _answer(self, request: bytes) -> bytes:
-        method, _, rest = request.decode("latin-1").partition(" ")
-        path, _, query = rest.split(" ", 1)[0].partition("?")
-        if method in {"GET", "HEAD"}:
-            status, facts = await self._answer_for(path, query)
-        else:
-            status, facts = 405, {}
-        body = json.dumps(facts or {"error": _REASONS[status]}).encode() + b"\n"
-        head = (
-            f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: application/json\r\n"
-            f"Content-Length: {len(body)}\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n"
-        )
-        return head.encode() + (b"" if method == "HEAD" else body)
-
-    async def _answer_for(self, path: str, query: str) -> tuple[int, dict[str, Any]]:
+    async def _answer(self, target: str) -> Answer:
+        path, _, query = target.partition("?")
         if path in {"/healthz", "/readyz"}:
             facts = self._facts()
-            return 200 if facts["healthy" if path == "/healthz" else "ready"] else 503, facts
-        page = self._pages.get(path)
-        if page is None:
-            return 404, {}
+            is_ok = facts["healthy" if path == "/healthz" else "ready"]
+            return HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, facts
+        if path not in self._pages:
+            return HTTPStatus.NOT_FOUND, {}
         try:
-            return 200, await page(parse_qs(query))
+            return HTTPStatus.OK, await self._pages[path](parse_qs(query))
         except CoordqError as error:
-            return 503, {"error": str(error), "code": error.code}
+            return HTTPStatus.SERVICE_UNAVAILABLE, {"error": str(error), "code": error.code}
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    """Not `HTTPServer`, whose start waits for a reverse lookup of the host's name."""
+
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = 128
+    timeout = 0  # the event loop calls `handle_request` when a client has connected
+
+    def __init__(self, host: str, port: int, answer: Callable[[str], Answer]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.answer = answer
+        super().__init__((host, port), _RequestHandler)
+        self.socket.setblocking(False)  # noqa: FBT003 - the name says what it is
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        _log.exception("a request to the health port failed")
+
+
+class _RequestHandler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = REQUEST_S
+
+    def handle(self) -> None:
+        try:
+            super().handle()
+        except (OSError, CancelledError):  # the client is gone, or this process is ending
+            return
+
+    def do_GET(self) -> None:
+        self._send(*self.server.answer(self.path))
+
+    do_HEAD = do_GET  # noqa: N815 - the name that the base class looks for
+
+    def do_POST(self) -> None:
+        self._send(HTTPStatus.METHOD_NOT_ALLOWED, {})
+
+    def _send(self, status: HTTPStatus, body: dict[str, Any] | bytes) -> None:
+        kind = _PROMETHEUS_TEXT
+        if isinstance(body, dict):
+            kind = "application/json"
+            body = json.dumps(body or {"error": status.phrase}).encode() + b"\n"
+        self.send_response_only(status)
+        self.send_header("Content-Type", kind)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - as in the base class
+        """Logs nothing: probes come every few seconds."""

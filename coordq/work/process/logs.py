@@ -14,6 +14,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
+from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
 
@@ -25,7 +26,7 @@ FAILURE_LOGGER: Final = "coordq.task"
 """The name of the logger for failed attempts."""
 _LEVELS: Final = {"WARNING": "warning: ", "ERROR": "error: ", "CRITICAL": "error: "}
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
-_NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt"))
+_NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", "span_id"))
 _WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", FAILURE_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
 
@@ -36,12 +37,15 @@ configured: Final[dict[str, str]] = {}
 def task_fields() -> dict[str, Any]:
     """`task_id`, `task_name` and `attempt` of the running handler; empty outside a handler.
 
-    In a batch they are those of the first task, and `task_ids` lists all.
+    In a batch they are those of the first task, and `task_ids` lists all. In a trace there are also
+    `trace_id` and `span_id`, and for a message in causal order its `vector_clock`.
     """
     claims = current_claims.get()
     if not claims:
         return {}
-    fields = claim_fields(claims[0])
+    fields = claim_fields(claims[0]) | trace_fields()
+    if clock := getattr(getattr(claims[0], "message", None), "clock", None):
+        fields["vector_clock"] = str(clock)
     return fields if len(claims) == 1 else {**fields, "task_ids": [one.id for one in claims]}
 
 
@@ -50,14 +54,20 @@ def claim_fields(claim: Claim) -> dict[str, Any]:
     return {"task_id": claim.id, "task_name": claim.name, "attempt": claim.attempt}
 
 
+def trace_fields() -> dict[str, str]:
+    """`trace_id` and `span_id` of the current span, or else of the one that sent the task."""
+    ids = tracing.current_context().get("traceparent", "").split("-")[1:3]
+    return dict(zip(("trace_id", "span_id"), ids, strict=False))
+
+
 def _task_of(record: logging.LogRecord) -> dict[str, Any]:
     return {} if record.name in _WORKER_LOGGERS else task_fields()
 
 
 class TaskFilter(logging.Filter):
-    """Adds `task_id`, `task_name` and `attempt` to each record that lacks them; drops none.
+    """Adds `task_id`, `task_name`, `attempt`, `trace_id` and `span_id` to records that lack them.
 
-    Outside a task they are None. Add it to a logging handler whose format names them.
+    Outside a task or trace they are None. Add it to a logging handler whose format names them.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -82,7 +92,9 @@ class TextFormatter(logging.Formatter):
         source += _LEVELS.get(record.levelname, "")
         if task := _task_of(record):
             more = f" and {len(task['task_ids']) - 1} more" if "task_ids" in task else ""
-            source += f"task {task['task_id']}{more} ({task['task_name']}): "
+            names = ("trace_id", "span_id", "vector_clock")
+            ids = "".join(f" {name}={task[name]}" for name in names if name in task)
+            source += f"task {task['task_id']}{more} ({task['task_name']}){ids}: "
         message = record.getMessage().rstrip("\n")
         # RQ writes the traceback of a failed job into the message
         message, heading, frames = message.partition("\nTraceback (most recent call last):\n")

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 from uuid import uuid4
 
-from coordq.base import features
+from coordq.base import features, tracing
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_is_text
@@ -119,9 +119,13 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
         NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
         """
-        if "depends_on" in options:
-            return AsyncTaskHandle(self, *await self._enqueue_after([(name, args)], options))
-        return AsyncTaskHandle(self, await self._enqueue(self._builder.build(name, args, options)))
+        with tracing.sending("enqueue", options.get("queue", "default")) as note:
+            if "depends_on" in options:
+                (result,) = await self._enqueue_after([(name, args)], options)
+            else:
+                result = await self._enqueue(self._builder.build(name, args, options))
+            note([result])
+        return AsyncTaskHandle(self, result)
 
     async def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
@@ -158,14 +162,16 @@ class AsyncTasksAPI(AsyncAPIBase):
         errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
         confirmed. `depends_on` holds for all items.
         """
-        if "depends_on" in options:
-            results = await self._enqueue_after(items, options)
-        else:
-            requests = self._builder.build_many(items, options)
-            batches = split_into_batches(requests, self._shards)
-            replies = await self._engine.run_many(batch_calls(requests, batches))
-            results = await self._collect_results(requests, batches, replies)
-            enqueue.check_replicated(results)
+        with tracing.sending("enqueue", options.get("queue")) as note:
+            if "depends_on" in options:
+                results = await self._enqueue_after(items, options)
+            else:
+                requests = self._builder.build_many(items, options)
+                batches = split_into_batches(requests, self._shards)
+                replies = await self._engine.run_many(batch_calls(requests, batches))
+                results = await self._collect_results(requests, batches, replies)
+                enqueue.check_replicated(results)
+            note(results)
         return [AsyncTaskHandle(self, one) for one in results]
 
     async def _collect_results(
@@ -216,9 +222,12 @@ class AsyncTasksAPI(AsyncAPIBase):
             handle = await self.enqueue(name, args, **options)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox
-        request = self._builder.build(name, args, options, mailbox=mailbox)
-        with self._completions.get().expect(request.id) as wait:
-            enqueued = await self._enqueue(request)
+        with ExitStack() as stack:
+            with tracing.sending("enqueue", options.get("queue", "default")) as note:
+                request = self._builder.build(name, args, options, mailbox=mailbox)
+                wait = stack.enter_context(self._completions.get().expect(request.id))
+                enqueued = await self._enqueue(request)
+                note([enqueued])
             if enqueued.created and enqueued.id == request.id:
                 return result_of(await wait(limit))
         return await self.result(enqueued.id, timeout=limit)

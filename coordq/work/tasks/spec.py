@@ -23,11 +23,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
+from coordq.base import tracing
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
@@ -136,7 +138,7 @@ def write_spec(spec: TaskSpec) -> str:
         "b": spec.backoff.encode() if spec.backoff else "",
         "u": spec.unique,
         "U": str(spec.unique_ms or ""),
-        "h": quote(json.dumps(spec.headers, separators=(",", ":"))) if spec.headers else "",
+        "h": _write_headers(spec.headers) if spec.headers else "",
         "c": f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
         "T": spec.tenant,
         "l": ",".join(spec.limits),
@@ -151,6 +153,19 @@ def write_spec(spec: TaskSpec) -> str:
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return f"{spec.queue} {spec.name}{given}"
+
+
+def with_trace(line: str, headers: Mapping[str, str]) -> str:
+    """Add the current trace context to a line with these headers, unless they have one."""
+    context = tracing.current_context()
+    if not context or "traceparent" in headers:
+        return line
+    others = [word for word in line.split(" ") if not word.startswith("h=")]
+    return " ".join([*others, f"h={_write_headers({**headers, **context})}"])
+
+
+def _write_headers(headers: Mapping[str, str]) -> str:
+    return quote(json.dumps(headers, separators=(",", ":")))
 
 
 def read_spec(line: bytes) -> TaskSpec:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
+from coordq.base import tracing
+from coordq.base.blocking_waits import current_claims
 from coordq.base.ids import new_id, shard_of
 from coordq.engine.batch_calls import BatchCalls
 from coordq.engine.call import Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
-from coordq.work.tasks.options import BatchKey, TaskTemplateCache
+from coordq.work.tasks.options import BatchKey, TaskTemplate, TaskTemplateCache
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
+from coordq.work.tasks.spec import with_trace
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -28,6 +32,7 @@ class TaskBuilder:
     def __init__(self, shards: int) -> None:
         self.shards = shards
         self._templates = TaskTemplateCache()
+        self._last_traced: tuple[object, object, TaskTemplate | None] = None, None, None
 
     def build(
         self, name: str, args: Any, options: dict[str, Any], *, mailbox: str = "", near: str = ""
@@ -36,17 +41,29 @@ class TaskBuilder:
 
         near: the id of a task whose shard it shares, if it can.
         """
-        if not options:
-            template = self._templates.get_default(name)
-            if self.shards == 1:
-                return TaskRequest(new_id(0), template, dump_args(name, args), mailbox)
-        else:
-            template = self._templates.get(name, options)
+        templates = self._templates
+        template = templates.get(name, options) if options else templates.get_default(name)
+        if tracing.tracer is not None or current_claims.get():
+            template = self._with_trace(template)
+        if not options and self.shards == 1:
+            return TaskRequest(new_id(0), template, dump_args(name, args), mailbox)
         if task_id := options.get("id"):
             check_given_id(task_id, template.spec, self.shards)
         else:
             task_id = new_id(shard_of_task(template.spec, self.shards, near=near))
         return TaskRequest(task_id, template, dump_args(name, args), mailbox)
+
+    def _with_trace(self, template: TaskTemplate) -> TaskTemplate:
+        """Adds the current trace context. Tasks of a bulk get one object, to be sent as a group."""
+        context = tracing.current_context()
+        if not context:
+            return template
+        last_template, last_context, traced = self._last_traced
+        if last_template is not template or last_context != context or traced is None:
+            line = with_trace(template.spec_line, template.spec.headers)
+            traced = replace(template, spec_line=line)
+            self._last_traced = template, context, traced
+        return traced
 
     def build_many(self, items: Iterable[Item], options: dict[str, Any]) -> list[TaskRequest]:
         """Builds the requests for `(name, args)` or `(name, args, options)` items."""

@@ -11,8 +11,8 @@ from typing import Final
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import NotFound
-from coordq.work.tasks.queues.api import read_stats
 from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.stats import read_workers
 
 INBOX_TTL_S: Final = 60
 """A command that no worker has fetched by then was for a worker that is gone."""
@@ -23,7 +23,7 @@ class AsyncWorkersAPI(AsyncAPIBase):
 
     async def list(self) -> builtins.list[WorkerView]:
         """Returns all live workers."""
-        return [*(await read_stats(self._engine)).workers]
+        return await read_workers(self._engine)
 
     async def stop(self, name: str) -> None:
         """Tells a worker to cancel its running tasks, give them back, and exit."""
@@ -31,9 +31,9 @@ class AsyncWorkersAPI(AsyncAPIBase):
 
     async def _send_command(self, worker: str, command: str) -> None:
         """Puts a command into the inbox of a live worker. Raises NotFound (worker-not-found)."""
-        stats = await read_stats(self._engine)
-        if all(live.name != worker for live in stats.workers):
-            names = ", ".join(live.name for live in stats.workers) or "none"
+        workers = await read_workers(self._engine)
+        if all(live.name != worker for live in workers):
+            names = ", ".join(live.name for live in workers) or "none"
             raise NotFound(
                 f"No live worker is called {worker!r}; alive: {names}.",
                 code="worker-not-found",

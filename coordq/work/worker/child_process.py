@@ -54,6 +54,8 @@ class ChildProcess:
         self.agents: list[dict[str, Any]] = []
         self.queues: list[str] = []
         self.stalled = False
+        self.memory_mb = 0.0
+        """As it has last reported; only if the worker has a health port."""
         self.replaced = False
         """Another child was started in its place, or none is wanted."""
         self.load_error = ""

@@ -17,6 +17,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
 | `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
 | `{"event": "pong", "id": ...}` | the answer to a ping |
+| `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
 | `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
 | `{"event": "shutdown"}` | RQ's command: drain the whole worker |

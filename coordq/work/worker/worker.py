@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import coordq
-from coordq.base import clock, features
+from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.settings import get as get_setting
@@ -24,7 +24,6 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import Call
 from coordq.work.process import logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
-from coordq.work.process.health_server import HealthServer
 from coordq.work.process.main_process import run_main
 from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
 from coordq.work.process.redis_outages import last_call
@@ -38,6 +37,7 @@ from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.executor.time_accounting import trimmed
 from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.ipc import Message
+from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
 from coordq.work.worker.schedule_registrar import ScheduleRegistrar
 from coordq.work.worker.settings import WorkerSettings, unique_name
@@ -47,6 +47,7 @@ from coordq.work.worker.totals_reporter import TotalsReporter
 if TYPE_CHECKING:
     from coordq.fleet.agents.registrar import AgentRegistrar
     from coordq.fleet.bus.listeners.heartbeat import ListenerHeartbeat
+    from coordq.work.process.health_server import HealthServer
 
 REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
@@ -77,7 +78,8 @@ class Worker:
             drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
         )
         self._burst = Burst(done=self._end_burst)
-        self._health = HealthServer(self._health_status)
+        self._health: HealthServer | None = None
+        self._children_cpu_s = 0.0
         self._example = ""
         self._files: reload.Snapshot = {}
         self._engine: AsyncEngine
@@ -123,7 +125,11 @@ class Worker:
             self._engine, incarnation=lambda: self._heartbeat.incarnation
         )
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
-        await self._health.start(settings.health_host, settings.health_port, log=_log)
+        if settings.health_port is not None:
+            from coordq.work.process.health_server import HealthServer
+
+            self._health = HealthServer(self._health_status, self._engine, "worker")
+            await self._health.start(settings.health_host, settings.health_port, log=_log)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
         self._engine.redis_timeout_s = REDIS_TIMEOUT_S
         self._watch_signals()
@@ -180,7 +186,8 @@ class Worker:
         await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
         if not away:
             await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
-        await self._health.close()
+        if self._health is not None:
+            await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()
         if self._listeners is not None:
@@ -235,7 +242,7 @@ class Worker:
         elif self._settings.burst:
             self._burst.restart(pool.children)
 
-    def _on_message(self, child: ChildProcess, message: Message) -> None:
+    def _on_message(self, child: ChildProcess, message: Message) -> None:  # noqa: C901 - one case for each event
         match message.get("event"):
             case "ready":
                 self._log_agents(child)
@@ -249,6 +256,10 @@ class Worker:
                 self._heartbeat.beat_now()
                 if self._settings.burst:
                     self._burst.restart(self._child_pool.children)
+            case "metrics":
+                metrics.add_changes(message["changes"])
+                child.memory_mb = message["memory_mb"]
+                self._children_cpu_s += message["cpu_s"]
             case "pong":
                 names = [agent["name"] for agent in child.agents]
                 self._reply(message["id"], {"child": child.index, "agents": names})
@@ -405,6 +416,11 @@ class Worker:
             "worker": self._name,
             "state": self._state(),
             "redis_silent_s": round(silent_s, 3),
+            "slots": self._settings.concurrency * self._settings.processes,
+            "running": self._child_pool.running(),
+            "worked_s": self._child_pool.totals().worked_ms / 1000,
+            "cpu_s": round(sum(os.times()[:2]) + self._children_cpu_s, 3),
+            "memory_bytes": round((rss_mb() + sum(one.memory_mb for one in children)) * 2**20),
             "children": [child.status() for child in children],
         }
 

@@ -23,6 +23,7 @@ from tests.damage import VALUES
 from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup, cut
+from tests.scraping import scrape_fleet
 from tests.servers import Server
 from tests.stepping import run_step, stepped
 from tests.waiting import wait_until
@@ -238,6 +239,7 @@ def test_differing_digests_after_quiet_are_an_event(fleet: PlanFleet) -> None:
 
     assert event.subject == "p"
     assert f"ada has {ada.digest()[:12]}" in event.detail
+    assert scrape_fleet(fleet)("coordq_events_total", event="plan-diverged") == 1
     ada.trim()
     assert len(settle(ada, bob)) == 2
 

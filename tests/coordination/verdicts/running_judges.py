@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import secrets
+from pathlib import Path
+from typing import Any
 
 from benchmarks.coordination.judge_group import AGENTS, JudgeGroup
+from coordq import Quorum
+from coordq.coordination.verdicts import keys
+from coordq.coordination.verdicts.protocol.decision import Decision
+from tests.servers import Server
+from tests.waiting import wait_until
 
 MORE_AGENTS = """
 import asyncio, json, secrets, time
@@ -78,3 +85,18 @@ def new_group(server_url: str, size: int = 4) -> JudgeGroup:
     return JudgeGroup(
         f"{server_url}?ns=t-{secrets.token_hex(4)}", size, agents=AGENTS + MORE_AGENTS
     )
+
+
+def begin_waiting(group: JudgeGroup, folder: Path) -> Any:
+    """Enqueues a task, and returns when its four judges wait for the file `go`."""
+    args = {"folder": str(folder), "who": group.names}
+    handle = group.client.verdicts.enqueue("wait_for", args, quorum=Quorum())
+    wait_until(lambda: len(list(folder.glob("started-*"))) == 4)
+    return handle
+
+
+def requested(group: JudgeGroup, server: Server, task_id: str) -> Decision:
+    """Returns the decision that was requested for a task."""
+    entries = server.ask("XRANGE", keys.verdict_requests(group.root, "default"), "-", "+")
+    request = next(one for _, fields in entries for one in fields if task_id.encode() in one)
+    return Decision.decode(request, group.client.judges.list())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -14,12 +13,11 @@ from benchmarks.coordination import verdicts as benchmark
 from benchmarks.coordination.judge_group import JudgeGroup
 from coordq import Quorum, connect
 from coordq.coordination.verdicts import keys
-from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.messages import Phase, SignedVote, VoteMessage, digest_of
 from coordq.interfaces.cli.root import cli
 from tests.clusters import Cluster
 from tests.coordination.consensus.stores import start_cluster
-from tests.coordination.verdicts.running_judges import new_group
+from tests.coordination.verdicts.running_judges import begin_waiting, new_group, requested
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -37,20 +35,6 @@ def server(server_binary: Path) -> Iterator[Server]:
 def group(server: Server) -> Iterator[JudgeGroup]:
     with new_group(server.url, 5) as started:
         yield started
-
-
-def begin_waiting(group: JudgeGroup, folder: Path) -> Any:
-    """Enqueues a task, and returns when its four judges wait for the file `go`."""
-    args = {"folder": str(folder), "who": group.names}
-    handle = group.client.verdicts.enqueue("wait_for", args, quorum=Quorum())
-    wait_until(lambda: len(list(folder.glob("started-*"))) == 4)
-    return handle
-
-
-def requested(group: JudgeGroup, server: Server, task_id: str) -> Decision:
-    entries = server.ask("XRANGE", keys.verdict_requests(group.root, "default"), "-", "+")
-    request = next(one for _, fields in entries for one in fields if task_id.encode() in one)
-    return Decision.decode(request, group.client.judges.list())
 
 
 @pytest.mark.quick

@@ -72,9 +72,7 @@ def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
 
     async def ask(server: Server) -> bytes:
         engine = await open_async_engine(server.url, namespace=namespace, redis_timeout_s=0.1)
-        health = HealthServer(
-            lambda: {"healthy": True, "ready": True}, {"/backlog": BacklogEndpoint(engine).page}
-        )
+        health = HealthServer(dict, engine, "metrics", {"/backlog": BacklogEndpoint(engine).page})
         port = await health.open("127.0.0.1", 0)
         server.kill9()
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -87,5 +85,5 @@ def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
 
     answer = asyncio.run(ask(new_server()))
 
-    assert answer.startswith(b"HTTP/1.1 503")
+    assert answer.startswith(b"HTTP/1.0 503")
     assert json.loads(answer.split(b"\r\n\r\n")[1])["code"] == "redis-unreachable"

@@ -381,14 +381,25 @@ def list_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
-def get_namespace_stats(shard: ShardClient) -> tuple[Call[Any], Check]:
+def get_queues(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Reading has no effect."""
     shard.enqueue()
 
-    def check(seen: Any) -> None:
-        assert seen.queues[0].ready == 1
+    def check(rows: Any) -> None:
+        assert queue_calls.read_queue(*rows[0]).ready == 1
 
-    return queue_calls.get_namespace_stats(0), check
+    return queue_calls.get_queues(0, ["default"]), check
+
+
+@case
+def count_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    shard.enqueue(delay=60)
+
+    def check(counts: Any) -> None:
+        assert counts == [0, 1, 0, 0]
+
+    return queue_calls.count_tasks(0), check
 
 
 @case

@@ -1,4 +1,4 @@
-"""tasks/get_task, tasks/list_tasks and tasks/get_namespace_stats read without changing anything."""
+"""tasks/get_task, tasks/list_tasks and tasks/get_queues read without changing anything."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.calls.queries import get_task, list_tasks
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
-from coordq.work.tasks.queues.calls import merge_stats
+from coordq.work.tasks.queues.calls import merge_queues
 from tests.work.flows.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
@@ -260,16 +260,12 @@ def test_the_stats_count_everything(shard: ShardClient) -> None:
     assert seen.queues[0].oldest_ready_ms is None
 
 
-def test_stats_of_shards_add_up(shard: ShardClient) -> None:
-    """A queue has a part on each shard; a worker sends heartbeats to each."""
+def test_the_parts_of_a_queue_add_up(shard: ShardClient) -> None:
+    """A queue has a part on each shard."""
     shard.enqueue()
-    shard.heartbeat()
-    part = shard.stats()
+    (part,) = shard.stats().queues
 
-    whole = merge_stats([part, part])
-
-    assert (whole.queues[0].ready, len(whole.workers)) == (2, 1)
-    assert whole.to_json()["queues"][0]["ready"] == 2
+    assert merge_queues([part, part]).ready == 2
 
 
 def test_a_worker_with_invalid_info_is_still_listed(shard: ShardClient) -> None:
@@ -283,10 +279,11 @@ def test_a_worker_with_invalid_info_is_still_listed(shard: ShardClient) -> None:
 
 
 def test_a_queue_with_invalid_fields_is_an_error(shard: ShardClient) -> None:
-    """The error says which counter is not a number."""
+    """Lists leave it out, so that it does not hide the other queues."""
     shard.audit_at_end = False
     shard.enqueue()
     shard.execute("HSET", shard.key("queue:default"), "ready", "many")
 
+    assert shard.stats().queues == ()
     with pytest.raises(UnrecognizedData):
-        shard.stats()
+        shard.queue()

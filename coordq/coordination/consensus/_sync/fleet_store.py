@@ -17,12 +17,11 @@ from typing import Any, Final, TypeVar
 from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.consensus.model import (
     VALUE_BYTES_MAX,
-    WRITE_ID_BYTES,
     ConsensusStoreProtocol,
     Register,
-    RegisterWrite,
     WriteResult,
 )
+from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.engine import keys
 from coordq.engine.call import PAGE, Call, chunks
 from coordq.engine.redis_errors import wrong_store
@@ -198,9 +197,10 @@ class FleetStore:
         return self.run(lambda store: store.read(self.key(name), timeout_s=self.timeout_s))
 
     def _write(self, name: str, value: bytes, version: int) -> WriteResult:
-        write = RegisterWrite(value, version, secrets.token_bytes(WRITE_ID_BYTES))
         return self.run(
-            lambda store: store.compare_and_set(self.key(name), write, timeout_s=self.timeout_s)
+            lambda store: RegisterScope(store, self.key(""), self.timeout_s).write(
+                name, value, version
+            )
         )
 
 

@@ -4,9 +4,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final
 
+from coordq.base import clock, metrics
 from coordq.coordination.memory import calls
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.search.ranking import ScoredRows, rank, with_compounds
@@ -46,10 +47,11 @@ class MemorySearch:
         self._has_more = False
         self._checked: set[str] = set()
 
-    def collect(self, stores: Iterable[MemoryStoreProtocol]) -> None:
-        """Adds the candidates of some stores. It blocks."""
+    def collect(self, stores: Mapping[str, MemoryStoreProtocol]) -> None:
+        """Adds the candidates of some stores, which are given by tier. It blocks."""
         amount = self.limit + self._extra
-        for store in stores:
+        for tier, store in stores.items():
+            began = clock.monotonic()
             self.by_words.append(store.match(with_compounds(self.text), self.where, amount))
             self._has_more |= len(self.by_words[-1]) == amount
             if self.vector:
@@ -57,6 +59,7 @@ class MemorySearch:
                 similar = [hit for hit in nearest if hit[1] >= self.min_similarity]
                 self.by_meaning += similar
                 self._has_more |= len(similar) == amount
+            metrics.MEMORY_SEARCH.observe(clock.monotonic() - began, tier)
 
     async def confirm(self, engine: AsyncEngine) -> bool:
         """Adds the best candidates that are not forgotten, superseded or expired to `found`.

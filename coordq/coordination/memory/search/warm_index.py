@@ -32,13 +32,13 @@ class WarmIndex:
         self._next_expiry_ms = math.inf
         """No entry expires before this, so that most searches need not look at each."""
 
-    def stores_of(self, tiers: Sequence[str]) -> list[SQLiteStore]:
+    def stores_of(self, tiers: Sequence[str]) -> dict[str, SQLiteStore]:
         """The stores of these tiers that are not empty."""
-        return [self.stores[tier] for tier in tiers if self._versions[tier]]
+        return {tier: self.stores[tier] for tier in tiers if self._versions[tier]}
 
     def unembedded(self, embedder: str) -> list[MemoryRow]:
         """Up to a page of the rows without a vector of this embedder."""
-        stores = self.stores_of(TIERS)
+        stores = self.stores_of(TIERS).values()
         return [row for one in stores for row in one.unembedded(embedder, calls.PAGE)][: calls.PAGE]
 
     async def catch_up(self) -> None:

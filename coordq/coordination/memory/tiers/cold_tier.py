@@ -111,7 +111,7 @@ class ColdTier:
             store, _ = await self.open()
             if store is None:
                 return
-            await self.blocking(search.collect, [store])
+            await self.blocking(search.collect, {"cold": store})
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
             raise type(error)(f"{error} {advice}", code=error.code, **error.facts) from None

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
+from coordq.base import clock, metrics
 from coordq.base.ids import new_id
 from coordq.coordination.plans import calls
 from coordq.coordination.plans.calls import START, DeltaPage, PlanOptions
@@ -44,6 +45,8 @@ class ReplicaSync:
         self._own_conflicts: dict[str, PlanConflict] = {}
         self._other_conflicts: dict[str, PlanConflict] = {}
         self._reported: set[str] = set()
+        self._stream_bytes = 0
+        """The size of the deltas since the snapshot."""
         self._merge(stored.deltas)
 
     @property
@@ -67,6 +70,9 @@ class ReplicaSync:
             page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
             if page.verdict == "stored":
                 self.replica.acknowledge(batch.upto)
+                self._stream_bytes += len(batch.data)
+                metrics.PLAN_DELTA_BYTES.add(len(batch.data))
+                metrics.PLAN_STATE_BYTES.add(self.cursor.snapshot_bytes + self._stream_bytes)
         else:
             return
         await self._follow(page)
@@ -145,7 +151,9 @@ class ReplicaSync:
         elif page.verdict in ("trimmed", "lost"):
             await self._reload(page)
         else:
+            known = len(self.replica.generation.log)
             self._merge(page.deltas)
+            self._record_convergence(known)
             self.cursor = page.cursor
 
     async def _reload(self, page: DeltaPage) -> None:
@@ -160,7 +168,17 @@ class ReplicaSync:
             self._own_conflicts, self._other_conflicts = {}, {}
         self.replica.rebase(stored.snapshot, stored.deltas)
         self.cursor, self._reported = stored.cursor, set()
+        self._stream_bytes = sum(map(len, stored.deltas))
+
+    def _record_convergence(self, known: int) -> None:
+        """Records how long the edits of others have taken that are in the log after `known`."""
+        now_ms, own = clock.redis_now_ms(), f"{self.replica.writer}#"
+        made_ms = {write.edit: write.at_ms for write in self.replica.generation.log[known:]}
+        for edit, at_ms in made_ms.items():
+            if not edit.startswith(own):
+                metrics.PLAN_CONVERGENCE.observe(max(0, now_ms - at_ms) / 1000)
 
     def _merge(self, deltas: Sequence[bytes]) -> None:
+        self._stream_bytes += sum(map(len, deltas))
         if deltas and (refused := self.replica.merge(deltas)):
             _log.warning("plan %s: %d damaged deltas are left out", self.cursor.name, refused)

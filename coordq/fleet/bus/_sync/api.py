@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakKeyDictionary
 
+from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import is_id, shard_of
@@ -112,9 +113,9 @@ class BusAPI(APIBase):
             **envelope: the fields below.
 
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
-        causation_id, trace (a W3C traceparent), schema, id; expires: seconds or a timedelta after
-        which the message is not delivered; compress: True for a body of 4 KiB or more. In a
-        listener also max_hops, as in `ctx.publish`.
+        causation_id, trace (a W3C traceparent; default: the current one), schema, id; expires:
+        seconds or a timedelta after which the message is not delivered; compress: True for a body
+        of 4 KiB or more. In a listener also max_hops, as in `ctx.publish`.
 
         Raises InvalidInput (invalid-topic, invalid-message), InvalidOption, PayloadTooLarge,
         ChannelFull, RedisFull, RedisUnreachable, and Refused (topology-denied) when `sender` is an
@@ -125,13 +126,15 @@ class BusAPI(APIBase):
             policy = publishing.publish_once(policy, once, envelope.get("id"))
         if topology_check.needs_topology_check(topic, envelope):
             envelope = topology_check.allowed(self._topology(), topic, envelope)
-        message = publishing.new_message(self._shards, topic, body, envelope)
-        if policy.once or causal is not None:
-            return (self._publish([message], policy, causal))[0]
-        reply = self._batcher.get().add((message, policy.mode))
-        if reply.full and policy.mode == "wait":
-            return (self._publish([message], policy, None))[0]
-        return publishing.results([message], [reply], policy)[0]
+        with tracing.sending("publish", topic) as note:
+            message = publishing.new_message(self._shards, topic, body, envelope)
+            note([message])
+            if policy.once or causal is not None:
+                return (self._publish([message], policy, causal))[0]
+            reply = self._batcher.get().add((message, policy.mode))
+            if reply.full and policy.mode == "wait":
+                return (self._publish([message], policy, None))[0]
+            return publishing.results([message], [reply], policy)[0]
 
     def publish_many(
         self,
@@ -153,8 +156,10 @@ class BusAPI(APIBase):
         items = list(items)
         if topology_check.any_needs_check(items, envelope):
             items = [*topology_check.all_allowed(self._topology(), items, envelope)]
-        messages = publishing.new_messages(self._shards, items, envelope)
-        return self._publish(messages, policy, causal)
+        with tracing.sending("publish", None) as note:
+            messages = publishing.new_messages(self._shards, items, envelope)
+            note(messages)
+            return self._publish(messages, policy, causal)
 
     def _publish(
         self,

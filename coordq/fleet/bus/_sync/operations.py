@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 from uuid import uuid4
 
+from coordq.base import metrics
 from coordq.base.blocking_waits import current_message_claim, waiting
 from coordq.base.clock import monotonic
 from coordq.engine import keys
@@ -147,7 +148,9 @@ def _waits_in_cycle(engine: Engine, channel: str) -> bool:
         return False  # there may be room all the same
 
 
-def _wait_for_room(engine: Engine, shard: int, message: OutgoingMessage, left_s: float) -> Any:
+def _wait_for_room(engine: Engine, shard: int, message: OutgoingMessage, left_s: float) -> None:
     space = bus_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
     block_s = min(left_s, BLOCK_S)
-    return engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)
+    began = monotonic()
+    engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)
+    metrics.PUBLISH_BLOCKED.add(monotonic() - began)

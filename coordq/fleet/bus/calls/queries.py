@@ -50,6 +50,8 @@ class ChannelView(JSONFields):
     groups: tuple[str, ...]
     leaving: tuple[str, ...]
     """Removed groups whose messages are still being released."""
+    full_ms: int = 0
+    """When a publisher last had to wait for room, in milliseconds since 1970; 0 means never."""
 
     @property
     def entries(self) -> int:
@@ -91,7 +93,7 @@ class GroupView(JSONFields):
 def list_channels(
     shard: int, name: str = "", *, offset: int = 0, limit: int = 500
 ) -> Call[list[ChannelView]]:
-    """List a page of channels, the last used ones first; or only the channel `name`."""
+    """List a page of channels, the last used ones first; or those in `name`, between spaces."""
 
     def read(reply: Any) -> list[ChannelView]:
         return [_read_channel(shard, row) for row in reply]
@@ -100,7 +102,7 @@ def list_channels(
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
-    name, used, *numbers, groups = reply
+    name, used, *numbers, groups, full_ms = reply
     groups_by_state = {
         groups[at].decode(errors="replace"): groups[at + 1] for at in range(0, len(groups), 2)
     }
@@ -111,6 +113,7 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
         used_ms=round(float(used)),
         groups=tuple(sorted(group for group, how in groups_by_state.items() if how == b"+")),
         leaving=tuple(sorted(group for group, how in groups_by_state.items() if how != b"+")),
+        full_ms=count_or_zero(full_ms),
         **counts,
     )
 

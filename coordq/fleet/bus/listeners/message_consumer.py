@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 from uuid import uuid4
 
-from coordq.base import clock
+from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.json_fields import read_json
 from coordq.base.terminal import printable
@@ -364,10 +364,8 @@ class MessageConsumer:
     async def _run(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
         """Run a listener for a message, and settle it; true if it succeeded."""
         try:
-            if one.listener.timeout_ms:
-                outcome = await self._run_with_deadline(one)
-            else:
-                outcome = await self._executor.run(one)
+            run = self._run_with_deadline if one.listener.timeout_ms else self._executor.run
+            outcome = await (_timed(one, run(one)) if metrics.times_handlers else run(one))
             if outcome and one.needs_reply and (why := await self._answer(one, outcome)):
                 self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
                 return False
@@ -477,3 +475,15 @@ def _reason_and_traceback(outcome: TaskOutcome) -> str:
 def _target(route: str, tried: Iterable[str]) -> str:
     """Where a message is deferred, and who could not read it, as a settlement takes it."""
     return f"{route} {','.join(sorted(tried))}"
+
+
+async def _timed(one: MessageClaim, run: Awaitable[TaskOutcome | None]) -> TaskOutcome | None:
+    """Record how long a message has waited for its first delivery, and how long its run takes."""
+    if one.attempt == 1 and not one.message.turn:  # the id of a turn is its number, not a time
+        stored_ms = int(one.entry.received.entry_id.partition("-")[0])
+        if stored_ms:  # 0 for the notice of a gap
+            metrics.MESSAGE_WAIT.observe(max(0, clock.redis_now_ms() - stored_ms) / 1000)
+    began = clock.monotonic()
+    outcome = await run
+    metrics.record_run(one.name, outcome.kind if outcome else "release", clock.monotonic() - began)
+    return outcome

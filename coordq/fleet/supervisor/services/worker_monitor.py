@@ -11,7 +11,7 @@ from __future__ import annotations
 import socket
 from typing import Any, ClassVar, Final
 
-from coordq.base import clock
+from coordq.base import clock, metrics
 from coordq.engine import keys, schema
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events, set_leader_report
@@ -35,7 +35,7 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.process.gossip import ProcessGossip
 from coordq.work.tasks.calls import read_only
 from coordq.work.tasks.events.model import read_entry
-from coordq.work.tasks.queues.calls import get_namespace_stats
+from coordq.work.tasks.queues.stats import read_queues
 
 PERIOD_S: Final = 0.5
 """The time between two rounds, or a quarter of the shortest heartbeat interval if that is less."""
@@ -181,6 +181,8 @@ class WorkerMonitor(LeaderService):
     ) -> LeaderEvent:
         counters = await read_counters(term)
         refused = await stale_outcomes_since(term, partition.since_ms)
+        lasted_ms = (partition.returned_ms or snapshot.now_ms) - partition.since_ms
+        metrics.PARTITION_DURATION.observe(lasted_ms / 1000)
         report = partition.report(snapshot.now_ms, counters=counters, refused=refused)
         return "partition-healed", partition.zone, report
 
@@ -237,11 +239,7 @@ class WorkerMonitor(LeaderService):
 
 async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
     """The counters of all queues, added up."""
-    queues = [
-        queue
-        for shard in range(term.shards)
-        for queue in (await term.run(get_namespace_stats(shard, skip_unreadable=True))).queues
-    ]
+    queues = await read_queues(term.engine)
     return CounterSnapshot(
         enqueued=sum(queue.enqueued for queue in queues),
         succeeded=sum(queue.succeeded for queue in queues),

@@ -23,7 +23,7 @@ from coordq.integrations.rq.views.jobs import try_command
 from coordq.work.explain.api import explain_task
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.queues.api import read_stats
+from coordq.work.tasks.queues.stats import find_queue, read_workers
 
 POSITION_MAX: Final = 10_000
 """How far a queue is searched for a job."""
@@ -146,12 +146,13 @@ async def _suspension(engine: AsyncEngine) -> str:
 
 async def _coordq_workers(engine: AsyncEngine, job: RQJob) -> tuple[str, int]:
     """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
-    stats, name = await read_stats(engine), job.task_queue
-    if any(queue.paused and queue.name == name for queue in stats.queues):
+    name = job.task_queue
+    if (queue := await find_queue(engine, name)) and queue.paused:
         return f"coordq's workers take no job from it until `coordq queue resume {name}`.", 0
     if await engine.execute(0, "EXISTS", keys.read_only(keys.root(engine.namespace, 0))):
         return "coordq's workers take no job while the fleet is read-only: see `coordq top`.", 0
-    infos = (worker.info for worker in stats.workers if name in worker.info.get("queues", ()))
+    workers = await read_workers(engine)
+    infos = (worker.info for worker in workers if name in worker.info.get("queues", ()))
     return "", sum(info.get("state", "running") == "running" for info in infos)
 
 

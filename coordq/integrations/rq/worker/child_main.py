@@ -22,7 +22,7 @@ from rq.command import parse_payload
 from rq.job import Job
 from rq.worker import DequeueStrategy, WorkerStatus
 
-from coordq.base import clock
+from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.settings import rq_url
 from coordq.engine.sync_engine import Engine, open_engine
@@ -41,6 +41,7 @@ from coordq.integrations.rq.worker.claiming_worker import ClaimingWorker, JobRun
 from coordq.integrations.rq.worker.job_claims import AGENT_NAME, JobClaims, task_queue_of
 from coordq.integrations.rq.worker.job_scheduler import JobScheduler
 from coordq.work.worker import ipc
+from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
 from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.ipc import Message
@@ -132,8 +133,10 @@ class ChildWorker(ClaimingWorker):
         """Run a job, and log its success here: a horse must copy each page that it touches."""
         began, succeeded = clock.monotonic(), self.claims.succeeded
         super().execute_job(job, queue)
-        if self.claims.succeeded > succeeded:
-            _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, clock.monotonic() - began)
+        took_s, has_succeeded = clock.monotonic() - began, self.claims.succeeded > succeeded
+        metrics.record_run(TASK_NAME, "succeeded" if has_succeeded else "failed", took_s)
+        if has_succeeded:
+            _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, took_s)
         self.child.on_job_end()
 
     @property
@@ -273,6 +276,7 @@ class RQChildMain:
     def _follow_parent(self) -> None:
         poll = select.poll()
         poll.register(self._start.socket, select.POLLIN)
+        child_metrics = ChildMetrics(self.send)
         while not self._ended.is_set():
             if poll.poll(self._settings.tick_s * 1000):
                 message = _receive(self._start.socket)
@@ -282,6 +286,8 @@ class RQChildMain:
                 self._handle(message or {"do": "stop"})
             self._start.claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
             self._claims.write_counters()
+            if self._settings.health_port is not None:
+                child_metrics.report()
             self._watch_job()
 
     def _handle(self, message: Message) -> None:

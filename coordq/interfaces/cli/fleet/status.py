@@ -23,6 +23,9 @@ SECTIONS: Final = {
         ),
         "workers": CommandSpec("work.workers", "List, drain and stop workers."),
         "ping": CommandSpec("fleet.status", "Measure the round trip to every agent."),
+        "check": CommandSpec(
+            "fleet.check", "Check that the fleet is ready for work, such as after a deploy."
+        ),
         "forget": CommandSpec("fleet.status", "Remove a dead worker, and release its tasks."),
         "expected-size": CommandSpec("fleet.status", "Set how many workers the fleet should have."),
         "read-only": CommandSpec("fleet.status", "Stop or resume all new work of the fleet."),

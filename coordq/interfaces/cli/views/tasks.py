@@ -151,6 +151,8 @@ QUEUE_COLUMNS: Final[Columns[Queue]] = (
     Column("Ready", lambda queue: queue.ready, right=True),
     Column("Scheduled", lambda queue: queue.scheduled, right=True, drop=4),
     Column("Running", lambda queue: queue.running, right=True),
+    Column("Waiting", lambda queue: queue.waiting, right=True, drop=10),
+    Column("Suspended", lambda queue: queue.suspended, right=True, drop=9),
     Column("Oldest", lambda queue: _duration(queue.oldest_ready_ms) or "-", right=True, drop=1),
     Column("Succeeded", lambda queue: queue.succeeded, right=True, drop=3),
     Column("Failed", lambda queue: failure_count(queue.failed), right=True, drop=2),
@@ -165,6 +167,8 @@ QUEUE_COUNTERS: Final[dict[str, Callable[[Queue], int]]] = {
     "ready": lambda queue: queue.ready,
     "scheduled": lambda queue: queue.scheduled,
     "running": lambda queue: queue.running,
+    "waiting": lambda queue: queue.waiting,
+    "suspended": lambda queue: queue.suspended,
     "enqueued": lambda queue: queue.enqueued,
     "succeeded": lambda queue: queue.succeeded,
     "failed": lambda queue: queue.failed,
@@ -265,8 +269,13 @@ def summary_line(stats: NamespaceStats) -> str:
     """The whole namespace in one line."""
     ready = sum(queue.ready for queue in stats.queues)
     scheduled = sum(queue.scheduled for queue in stats.queues)
+    others = "".join(
+        f"{format_number(amount)} {state}, "
+        for state in ("waiting", "suspended")
+        if (amount := sum(map(QUEUE_COUNTERS[state], stats.queues)))
+    )
     return (
         f"{format_number(ready)} ready, {format_number(scheduled)} scheduled, "
-        f"{format_number(stats.running)} running, {pluralize(stats.dead_letters, 'dead letter')}, "
-        f"{pluralize(len(stats.workers), 'worker')}"
+        f"{format_number(stats.running)} running, {others}"
+        f"{pluralize(stats.dead_letters, 'dead letter')}, {pluralize(len(stats.workers), 'worker')}"
     )

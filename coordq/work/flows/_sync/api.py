@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import tracing
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
@@ -124,8 +125,13 @@ class FlowsAPI(APIBase):
         """
         plan = to_plan(flow, self._shards)
         check_choice("durability", durability, ("primary", "replica"))
-        for call in calls.stage_pages(plan, force=force):
-            self._engine.run(call)
+        with tracing.sending("run_flow", plan.name) as note:
+            for call in calls.stage_pages(plan, force=force):
+                self._engine.run(call)
+            note([plan])
+            return self._start(plan, force=force, durability=durability)
+
+    def _start(self, plan: FlowPlan, *, force: bool, durability: str) -> FlowHandle:
         launch = calls.start(plan, force=force)
         if durability == "primary":
             self._engine.run(launch)

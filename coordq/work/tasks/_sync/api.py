@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 from uuid import uuid4
 
-from coordq.base import features
+from coordq.base import features, tracing
 from coordq.base.blocking_waits import check_may_wait
 from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_is_text
@@ -118,9 +118,13 @@ class TasksAPI(APIBase):
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
         NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
         """
-        if "depends_on" in options:
-            return TaskHandle(self, *self._enqueue_after([(name, args)], options))
-        return TaskHandle(self, self._enqueue(self._builder.build(name, args, options)))
+        with tracing.sending("enqueue", options.get("queue", "default")) as note:
+            if "depends_on" in options:
+                (result,) = self._enqueue_after([(name, args)], options)
+            else:
+                result = self._enqueue(self._builder.build(name, args, options))
+            note([result])
+        return TaskHandle(self, result)
 
     def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
@@ -157,14 +161,16 @@ class TasksAPI(APIBase):
         errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
         confirmed. `depends_on` holds for all items.
         """
-        if "depends_on" in options:
-            results = self._enqueue_after(items, options)
-        else:
-            requests = self._builder.build_many(items, options)
-            batches = split_into_batches(requests, self._shards)
-            replies = self._engine.run_many(batch_calls(requests, batches))
-            results = self._collect_results(requests, batches, replies)
-            enqueue.check_replicated(results)
+        with tracing.sending("enqueue", options.get("queue")) as note:
+            if "depends_on" in options:
+                results = self._enqueue_after(items, options)
+            else:
+                requests = self._builder.build_many(items, options)
+                batches = split_into_batches(requests, self._shards)
+                replies = self._engine.run_many(batch_calls(requests, batches))
+                results = self._collect_results(requests, batches, replies)
+                enqueue.check_replicated(results)
+            note(results)
         return [TaskHandle(self, one) for one in results]
 
     def _collect_results(
@@ -215,9 +221,12 @@ class TasksAPI(APIBase):
             handle = self.enqueue(name, args, **options)
             return handle.result(limit)
         mailbox = self._completions.get().mailbox
-        request = self._builder.build(name, args, options, mailbox=mailbox)
-        with self._completions.get().expect(request.id) as wait:
-            enqueued = self._enqueue(request)
+        with ExitStack() as stack:
+            with tracing.sending("enqueue", options.get("queue", "default")) as note:
+                request = self._builder.build(name, args, options, mailbox=mailbox)
+                wait = stack.enter_context(self._completions.get().expect(request.id))
+                enqueued = self._enqueue(request)
+                note([enqueued])
             if enqueued.created and enqueued.id == request.id:
                 return result_of(wait(limit))
         return self.result(enqueued.id, timeout=limit)

@@ -95,8 +95,8 @@ class ClaimResult:
     """Whether there may be more for this claimant right now."""
     routes_version: int
     """Changes when the SET at `routes_key` does."""
-    claimed_ms: int = 0
-    """When they were claimed, by Redis's clock; 0: nothing was."""
+    waited_ms: int = -1
+    """For how long the task in the middle was ready; -1: not known."""
     permit_requests: Sequence[bytes] = ()
     """Tasks that need a permit before they are claimed: see lua/lib/shared_limits.lua."""
 
@@ -152,8 +152,13 @@ def _total_left_ms(lines: bytes) -> int | None:
     return int(last) if last.isdigit() else None
 
 
-def read_claim_result(
-    granted: list[bytes], wait_ms: int, more: int, routes: int, requests: Sequence[bytes] = ()
+def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
+    granted: list[bytes],
+    wait_ms: int,
+    more: int,
+    routes: int,
+    waited_ms: int,
+    requests: Sequence[bytes] = (),
 ) -> ClaimResult:
     """Read what tasks/claim and tasks/finish return about claims."""
     return ClaimResult(
@@ -161,14 +166,9 @@ def read_claim_result(
         None if wait_ms < 0 else wait_ms,
         more == 1,
         routes,
-        _granted_ms(granted[1]) if granted else 0,
+        waited_ms,
         requests or (),
     )
-
-
-def _granted_ms(record: bytes) -> int:
-    """When the task of a record entered its state."""
-    return int(record.split(b" ", 5)[4])
 
 
 def claim(shard: int, request: ClaimRequest) -> Call[ClaimResult]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine.call import Call
 
@@ -13,6 +14,7 @@ EVENTS = (
     "ready",
     "scheduled",
     "running",
+    "progress",
     "succeeded",
     "failed",
     "cancelled",
@@ -91,7 +93,8 @@ EVENTS = (
 
 `replaced`: a waiting task got the arguments of another one with its unique key. `stale-outcome`: an
 outcome was refused, since its fence (the detail) was no longer the task's. `skipped`: a condition,
-or the way its parents ended, excluded a task."""
+or the way its parents ended, excluded a task. `progress` is only written while a group of the bus
+subscribes to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +113,7 @@ class Event:
     name: str
     detail: str
     """running: the worker. failed: the reason. retrying, snoozed: the delay in ms. crashed,
-        lease-expired, released: the old fence and worker."""
+        lease-expired, released: the old fence and worker. progress: the progress, as JSON."""
 
     @property
     def ms(self) -> int:
@@ -130,6 +133,7 @@ class Event:
             "queue": self.queue,
             "name": self.name,
             "detail": self.detail,
+            **({"progress": parse_object(self.detail)} if self.kind == "progress" else {}),
         }
 
 

@@ -5,12 +5,16 @@
 from __future__ import annotations
 
 import builtins
+from typing import Final
 
+from coordq.base.wording import join_names
 from coordq.engine.api_base import AsyncAPIBase
-from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
-from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.stats import find_queue, queue_names, read_queues
+
+NAMED_MAX: Final = 20
 
 
 class AsyncQueuesAPI(AsyncAPIBase):
@@ -18,17 +22,13 @@ class AsyncQueuesAPI(AsyncAPIBase):
 
     async def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
-        return [*(await read_stats(self._engine)).queues]
+        return await read_queues(self._engine)
 
     async def get(self, name: str) -> Queue:
         """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
-        stats = await read_stats(self._engine)
-        for queue in stats.queues:
-            if queue.name == name:
-                return queue
-        for shard in range(self._shards):  # it may have been skipped: then this raises the reason
-            await self._engine.run(calls.get_namespace_stats(shard))
-        names = ", ".join(queue.name for queue in stats.queues) or "none yet"
+        if queue := await find_queue(self._engine, name):
+            return queue
+        names = join_names(await queue_names(self._engine), NAMED_MAX) or "none yet"
         raise NotFound(
             f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
         )
@@ -89,9 +89,3 @@ class AsyncQueuesAPI(AsyncAPIBase):
                 cancelled, more = await self._engine.run(calls.purge_queue(shard, name))
                 total += cancelled
         return total
-
-
-async def read_stats(engine: AsyncEngine) -> NamespaceStats:
-    """Reads queues, counters and live workers, summed over all shards."""
-    each = [calls.get_namespace_stats(at, skip_unreadable=True) for at in range(engine.shards)]
-    return calls.merge_stats([await engine.run(call) for call in each])

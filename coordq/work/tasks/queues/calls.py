@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
-from coordq.base.untrusted_data import check_shape, read_each, valid_fields
+from coordq.base.untrusted_data import check_shape, valid_fields
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption, UnrecognizedData
 
@@ -39,8 +40,12 @@ class Queue(JSONFields):
     ready: int
     scheduled: int
     running: int
+    waiting: int
+    """Tasks that wait for the tasks that they depend on."""
+    suspended: int
+    """Tasks that wait for an approval, a signal, a time, or tasks that they have spawned."""
     bytes: int
-    """Size of the options and arguments of all waiting tasks."""
+    """Size of the options and arguments of all ready and scheduled tasks."""
     enqueued: int
     succeeded: int
     failed: int
@@ -95,6 +100,8 @@ _COUNTERS: Final = (
     "ready",
     "scheduled",
     "running",
+    "waiting",
+    "suspended",
     "bytes",
     "enqueued",
     "succeeded",
@@ -178,44 +185,33 @@ def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, b
     )
 
 
-def get_namespace_stats(shard: int, *, skip_unreadable: bool = False) -> Call[NamespaceStats]:
-    """Statistics of one shard. A bad queue raises UnrecognizedData, or is logged and skipped."""
-    return Call(
-        "tasks/get_namespace_stats",
-        shard,
-        (),
-        lambda reply: _read_stats(reply, skip=skip_unreadable),
-    )
+def get_queues(shard: int, names: Sequence[str]) -> Call[list[tuple[str, list[bytes] | None, int]]]:
+    """Read the first of up to 100 queues: for each the arguments of `read_queue`.
+
+    A queue that the shard does not know has None for its fields.
+    """
+
+    def read(reply: Any) -> list[tuple[str, list[bytes] | None, int]]:
+        return list(zip(names, reply[::2], reply[1::2], strict=False))
+
+    return Call("tasks/get_queues", shard, tuple(names), read)
 
 
-def _read_stats(reply: Any, *, skip: bool) -> NamespaceStats:
-    queues, running, due, dead, done, workers, now_ms = reply
-    names = [name.decode(errors="replace") for name in queues[::3]]
-    rows = zip(names, queues[1::3], queues[2::3], strict=True)
-    return NamespaceStats(
-        tuple(read_each("queue", read_queue, rows) if skip else (read_queue(*row) for row in rows)),
-        int(running),
-        int(due),
-        int(dead),
-        int(done),
-        tuple(
-            WorkerView(
-                workers[at].decode(errors="replace"),
-                max(0, int(now_ms) - int(min(now_ms, max(0, float(workers[at + 1]))))),
-                _read_info(workers[at + 2]),
-            )
-            for at in range(0, len(workers), 3)
-        ),
-    )
+def count_tasks(shard: int) -> Call[list[int]]:
+    """Read `running`, `due`, `dead_letters` and `ended` of `NamespaceStats` for one shard."""
+    return Call("tasks/count_tasks", shard, (), list)
 
 
-def _read_info(text: bytes) -> dict[str, Any]:
-    """What a worker reports about itself, without the fields that are not valid."""
-    return valid_fields(parse_object(text), _INFO_SHAPES)
+def read_worker(name: str, beat_ms: bytes, info: bytes, now_ms: int) -> WorkerView:
+    """Read what a worker reports about itself, without the fields that are not valid."""
+    age_ms = now_ms - int(min(now_ms, max(0, float(beat_ms))))
+    return WorkerView(name, age_ms, valid_fields(parse_object(info), _INFO_SHAPES))
 
 
 def merge_queues(parts: list[Queue]) -> Queue:
     """Combine the parts of a queue that its shards hold."""
+    if len(parts) == 1:
+        return parts[0]
     ages = [part.oldest_ready_ms for part in parts if part.oldest_ready_ms is not None]
     return Queue(
         name=parts[0].name,
@@ -225,24 +221,4 @@ def merge_queues(parts: list[Queue]) -> Queue:
         **{key: sum(getattr(part, key) for part in parts) for key in _COUNTERS},
         **{key: max(getattr(part, key) for part in parts) for key in _SETTINGS},
         oldest_ready_ms=max(ages, default=None),
-    )
-
-
-def merge_stats(parts: list[NamespaceStats]) -> NamespaceStats:
-    """Combine the statistics of all shards."""
-    by_name: dict[str, list[Queue]] = {}
-    for part in parts:
-        for queue in part.queues:
-            by_name.setdefault(queue.name, []).append(queue)
-    workers: dict[str, WorkerView] = {}
-    for part in parts:
-        for worker in part.workers:
-            workers.setdefault(worker.name, worker)
-    return NamespaceStats(
-        tuple(merge_queues(by_name[name]) for name in sorted(by_name)),
-        sum(part.running for part in parts),
-        sum(part.due for part in parts),
-        sum(part.dead_letters for part in parts),
-        sum(part.ended for part in parts),
-        tuple(workers[name] for name in sorted(workers)),
     )

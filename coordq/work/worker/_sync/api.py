@@ -10,7 +10,7 @@ from typing import Final
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
-from coordq.work.tasks.queues._sync.api import read_stats
+from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.queues.calls import WorkerView
 
 INBOX_TTL_S: Final = 60
@@ -22,7 +22,7 @@ class WorkersAPI(APIBase):
 
     def list(self) -> builtins.list[WorkerView]:
         """Returns all live workers."""
-        return [*(read_stats(self._engine)).workers]
+        return read_workers(self._engine)
 
     def stop(self, name: str) -> None:
         """Tells a worker to cancel its running tasks, give them back, and exit."""
@@ -30,9 +30,9 @@ class WorkersAPI(APIBase):
 
     def _send_command(self, worker: str, command: str) -> None:
         """Puts a command into the inbox of a live worker. Raises NotFound (worker-not-found)."""
-        stats = read_stats(self._engine)
-        if all(live.name != worker for live in stats.workers):
-            names = ", ".join(live.name for live in stats.workers) or "none"
+        workers = read_workers(self._engine)
+        if all(live.name != worker for live in workers):
+            names = ", ".join(live.name for live in workers) or "none"
             raise NotFound(
                 f"No live worker is called {worker!r}; alive: {names}.",
                 code="worker-not-found",

@@ -35,6 +35,7 @@ from coordq.work.process.redis_outages import last_call
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import start_child
 from coordq.work.worker.example_command import example_command
 from coordq.work.worker.executor.builtin_tasks import builtin
@@ -107,10 +108,14 @@ class ChildMain:
         """None if no agent has a circuit breaker."""
         self._background = BackgroundTasks(self._on_failure)
         self._failed = False
+        self._metrics: ChildMetrics | None = None
+        """None without a health port."""
 
     async def run(self, sock: socket.socket) -> int:
         """Run tasks until told to stop; returns the exit code."""
         self._parent = await IPCConnection.open(sock)
+        if self._settings.health_port is not None:
+            self._metrics = ChildMetrics(self._parent.send)
         self._background.start(self._listen())
         self._watch_signals()
         engine = await self._connect()
@@ -362,6 +367,8 @@ class ChildMain:
         self._claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
         self._runner.write_times()
         self._runner.write_counters()
+        if self._metrics:
+            self._metrics.report()
         self._ticks += 1
         for consumer in self._consumers:
             self._check_confirmation(consumer.shard)
@@ -439,6 +446,8 @@ class ChildMain:
         self._runner.write_counters()
         if self._breakers:
             await self._breakers.close()
+        if self._metrics:
+            self._metrics.report()
         self._parent.send({"event": "bye"})
         await self._parent.flush()
         if stuck:

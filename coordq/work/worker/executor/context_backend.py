@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
+from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
@@ -79,7 +80,10 @@ class ContextBackend:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
         try:
-            return await self._spawn(claim, child, child_id(claim.id, child.key))
+            with tracing.sending("spawn", _queue_of(child)) as note:
+                task_id = await self._spawn(claim, child, child_id(claim.id, child.key))
+                note([task_id])
+                return task_id
         except StaleClaim:
             await self._lost(claim)
         except TaskCancelled:
@@ -188,6 +192,11 @@ class ContextBackend:
         self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
+
+
+def _queue_of(child: SpawnRequest) -> object:
+    """The queue that a child goes to, for the name of a span; None if its definition decides."""
+    return child.options.get("queue", "default" if isinstance(child.task, str) else None)
 
 
 def _task_without_flow(child: SpawnRequest) -> tuple[str, Any, dict[str, Any]]:

@@ -15,12 +15,13 @@ import asyncio
 import inspect
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
@@ -34,6 +35,7 @@ from coordq.work.handlers.context import (
     ReporterProtocol,
     no_client,
 )
+from coordq.work.process import logs
 from coordq.work.process.logs import FAILURE_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -162,6 +164,7 @@ class Executor:
             handler.prepare()
         for hooks in self._all_hooks():
             await hooks.call("before_worker_boot")
+        tracing.start_from_environment(own_process=bool(logs.configured))
 
     async def close(self) -> None:
         """Call the shutdown hooks, then close what lives as long as the worker. After all runs."""
@@ -170,6 +173,8 @@ class Executor:
         await self._batcher.close()
         await self._middleware.close()
         self._threads.close()
+        if tracing.tracer is not None:
+            await asyncio.to_thread(tracing.tracer.flush)
 
     def _all_hooks(self) -> list[Hooks]:
         return list({id(one.hooks): one.hooks for one in self.handlers.values()}.values())
@@ -189,12 +194,17 @@ class Executor:
 
     # Running
 
-    async def run(self, claim: Claim) -> TaskOutcome | None:
+    def run(self, claim: Claim) -> Coroutine[Any, Any, TaskOutcome | None]:
         """Run a claim's task and return its outcome; None if the claim was lost.
 
         Raises nothing of the handler's. A cancellation that did not come through `cancel` is
         raised as CancelledError once the handler has ended.
         """
+        if tracing.tracer is None or claim.name not in self.handlers:
+            return self._run(claim)
+        return tracing.tracer.process(claim, self.handlers[claim.name].agent.name, self._run)
+
+    async def _run(self, claim: Claim) -> TaskOutcome | None:
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
@@ -454,7 +464,12 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         then,
         printable(f"{error['type']}: {error['message']}"),
         exc_info=error.exc_info if frames and level > logging.INFO else None,
-        extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
+        extra={
+            **claim_fields(claim),
+            **logs.trace_fields(),
+            "queue": claim.queue,
+            "reason": error["reason"],
+        },
     )
 
 

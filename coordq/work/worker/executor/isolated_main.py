@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import blocking_waits
+from coordq.base import blocking_waits, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.terminal import traceback_lines, write_lines
 from coordq.errors import CoordqError, InvalidInput
@@ -110,6 +110,8 @@ async def _run(
     await executor.close()
     for made in clients:
         await made.close()
+    if changes := metrics.changes({}):
+        pipe.send("metrics", changes)
     return outcome
 
 

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import metrics, tracing
 from coordq.base.blocking_waits import report_wait
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
@@ -120,13 +121,14 @@ def _job(
     claim: Claim, isolation: Isolation, remaining_s: float | None, result_max: int
 ) -> dict[str, Any]:
     left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
+    headers = {**claim.spec.headers, **tracing.current_context()}
     return {
         "id": claim.id,
         "fence": claim.fence,
         "version": claim.version,
         "attempt": claim.attempt,
         "crashes": claim.crashes,
-        "spec": write_spec(replace(claim.spec, timeout_ms=left_ms)),
+        "spec": write_spec(replace(claim.spec, timeout_ms=left_ms, headers=headers)),
         "args": claim.args.decode(),
         "member": claim.key,
         "saved_state": claim.saved_state and claim.saved_state.to_json(),
@@ -143,7 +145,7 @@ def _job(
     }
 
 
-async def _listen(
+async def _listen(  # noqa: C901 - one case for each message
     reader: asyncio.StreamReader,
     claim: Claim,
     reporter: ReporterProtocol,
@@ -158,6 +160,8 @@ async def _listen(
                 reporter.log(claim, line)
             case ["wait", change, queue]:
                 report_wait(change, queue)
+            case ["metrics", changes]:
+                metrics.add_changes(changes)
             case ["unloadable", text]:
                 raise InvalidInput(text, code="invalid-agent")
             case ["lost"]:

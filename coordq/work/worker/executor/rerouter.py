@@ -24,7 +24,8 @@ from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.queues.calls import WorkerView, get_namespace_stats
+from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.stats import read_workers
 from coordq.work.tasks.stored_error import error_body
 from coordq.work.worker.executor import outcomes
 
@@ -104,9 +105,7 @@ class Rerouter:
         async with self._lock:
             if self._valid_until < asked:
                 began = clock.monotonic()
-                workers = (
-                    await self._engine.run(get_namespace_stats(0, skip_unreadable=True))
-                ).workers
+                workers = await read_workers(self._engine)
                 self._workers = [one for one in workers if one.info.get("state") != "draining"]
                 self._recent = await self._engine.run(list_code_versions())
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)

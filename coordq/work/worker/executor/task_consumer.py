@@ -433,7 +433,7 @@ class TaskConsumer:
         self._schedule_claim(claimed.next_due_ms)
         amount = len(claimed.claims)
         if amount:
-            runner.times.add_waits(claimed.claims, claimed.claimed_ms)
+            runner.count_waits(claimed)
             self._slots.update_waiters()
             self._context.on_start()
             if claimed.more and self._open and self._slots.free > 0:

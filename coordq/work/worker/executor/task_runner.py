@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
-from coordq.base import clock
+from coordq.base import clock, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import InvalidArguments, UnrecognizedData
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.execution import is_current_task
@@ -124,6 +124,17 @@ class TaskRunner:
             phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
             active = self._slots.add(claim, phase=phase)
             self._pacer.start(lambda: self._start_handler(active, commit))
+
+    def count_waits(self, claimed: ClaimResult) -> None:
+        """Count how long the tasks of one call had been ready; one of them stands for all."""
+        claims = claimed.claims
+        if claimed.waited_ms < 0:
+            return
+        self.times.add_waits(len(claims), claimed.waited_ms)
+        if metrics.times_handlers:
+            queue = claims[(len(claims) - 1) // 2].queue
+            amount = [claim.spec.queue for claim in claims].count(queue)
+            metrics.TASK_WAIT.observe(claimed.waited_ms / 1000, queue, times=amount)
 
     def _fail_unreadable(self, active: ActiveClaim, why: str, commit: Commit) -> None:
         """Make a dead letter of a task; its options and arguments stay as they are stored."""
@@ -256,6 +267,8 @@ class TaskRunner:
             counters = self._agent_counters[active.claim.name]
             counters.failed += 1
             counters.worked_s += active.took_s
+        if metrics.times_handlers and active.took_s:
+            metrics.record_run(active.claim.spec.name, outcome.kind, active.took_s)
         commit(active, outcome)
 
     def _deadline_ns(self, claim: Claim) -> int:

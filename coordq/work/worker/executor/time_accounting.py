@@ -6,12 +6,10 @@ buckets of histograms double: bucket n counts what took less than 2**n microseco
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from coordq.base import clock
-from coordq.base.ids import created_ms
-from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
 from coordq.work.worker.shared_claim_table import BUCKETS, CounterField, Histogram, SharedClaimTable
 
 RUNS_MAX: Final = 1000
@@ -29,7 +27,6 @@ class TimeAccounting:
         "_held_at",
         "_held_s",
         "_run_counts",
-        "_sampled",
         "_took",
         "_wait_counts",
         "_worked_s",
@@ -41,7 +38,6 @@ class TimeAccounting:
         self._held_at = 0.0
         self._held_s = 0.0
         self._worked_s = 0.0
-        self._sampled = 0
         self._wait_counts = [0] * BUCKETS
         self._run_counts = [0] * BUCKETS
         self._took: list[float] = []
@@ -56,19 +52,9 @@ class TimeAccounting:
         self._held_s += self._held * (now - self._held_at)
         self._held, self._held_at = amount, now
 
-    def add_waits(self, claims: Sequence[Claim], granted_ms: int) -> None:
-        """Count how long tasks had waited. granted_ms: the time of their claim by Redis's clock.
-
-        Only those are counted that were ready at once and start for the first time: their ids
-        contain since when they wait, by the clock of who enqueued them. The tasks of one call were
-        queued together, so one stands for all: the first, then the second, and so on.
-        """
-        amount = len(claims)
-        self._sampled = (self._sampled + 1) % amount
-        claim = claims[self._sampled]
-        if claim.version == FIRST_CLAIM_VERSION:
-            waited_us = max(0, granted_ms - created_ms(claim.id)) * 1000
-            self._wait_counts[min(BUCKETS - 1, waited_us.bit_length())] += amount
+    def add_waits(self, amount: int, waited_ms: int) -> None:
+        """Count that tasks had been ready for so long when they were claimed."""
+        self._wait_counts[min(BUCKETS - 1, (waited_ms * 1000).bit_length())] += amount
 
     def write(self, claim_table: SharedClaimTable, started_at: Iterable[float] = ()) -> None:
         """Write all into the claim table. started_at: when the running handlers started."""

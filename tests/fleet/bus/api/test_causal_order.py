@@ -15,6 +15,7 @@ from coordq.fleet.bus.causal.clock import MissingMessage
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 from tests.fleet.bus.api.causal_helpers import LONG_TIMEOUT, now_ms, sharded, visibility_deadlines
 from tests.raising import raises_code
+from tests.scraping import scrape_fleet
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -120,6 +121,7 @@ def test_a_lost_predecessor_is_reported_once(sharded_client: Client) -> None:
         reported = receive_next(gaps).body
         assert (reported["event"], reported["id"]) == ("bus-order-gap", "g")
         assert reported["detail"] == f"{missing} before {found[1].message.id} (lost)"
+        assert scrape_fleet(sharded_client)("coordq_events_total", event="bus-order-gap") == 1
         assert gaps.receive(0.3) is None
 
 

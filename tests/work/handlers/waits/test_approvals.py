@@ -26,7 +26,7 @@ def waiting_step(shard: ShardClient, waits: str = "a", **options: Any) -> str:
     spec = "".join(f" {letter}={value}" for letter, value in options.items())
     record = f"p2 0 0 0 {shard.now_ms()} - - -\ndefault coordq.approval w={waits}{spec}\n{{}}"
     shard.execute("SET", shard.key(f"t:{task_id}"), record)
-    shard.execute("ZADD", shard.key("waiting"), 1, task_id)
+    shard.execute("HINCRBY", shard.key("queue:default"), "suspended", 1)
     shard.execute("ZADD", shard.key("waiting"), shard.now_ms(), task_id)
     if waits.startswith("s:"):
         shard.execute("ZADD", shard.key(f"signal-waiters:{waits[2:]}"), 1, task_id)

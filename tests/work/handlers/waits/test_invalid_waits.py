@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.work.tasks.calls.finish import TaskOutcome
+from tests.scraping import scrape_fleet
 from tests.work.handlers.waits.test_waits import child
 from tests.work.handlers.waits.wait_helpers import resolve, suspend, suspended_task, wait
 from tests.work.shard_client import ShardClient
@@ -35,6 +36,7 @@ def test_tasks_cannot_wait_for_each_other(shard: ShardClient) -> None:
 
     assert (shard.task(ids[3]).error or {})["path"] == ids
     assert [shard.state(one) for one in ids[1:]] == ["suspended", "ready", "failed"]
+    assert scrape_fleet(shard)("coordq_deadlocks_broken_total", kind="tasks") == 1
 
 
 def test_a_diamond_is_no_cycle(shard: ShardClient) -> None:

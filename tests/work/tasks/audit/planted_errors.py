@@ -231,6 +231,7 @@ def waiting_task_without_a_parent(shard: ShardClient, _: dict[str, str]) -> tupl
     """Nothing will ever start it."""
     task_id = new_id()
     shard.execute("SET", shard.key(f"t:{task_id}"), "w1\ndefault job\n{}")
+    shard.execute("HINCRBY", shard.key("queue:default"), "waiting", 1)
     return task_id, "it waited for a missing task"
 
 
@@ -239,6 +240,7 @@ def suspended_task_without_a_wait(shard: ShardClient, _: dict[str, str]) -> tupl
     """Nothing will ever wake it."""
     task_id = new_id()
     shard.execute("SET", shard.key(f"t:{task_id}"), "p3 5 1 0 7 w1/0 - -\ndefault job\n{}")
+    shard.execute("HINCRBY", shard.key("queue:default"), "suspended", 1)
     return task_id, "it was suspended without a wait record"
 
 

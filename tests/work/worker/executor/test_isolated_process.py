@@ -338,7 +338,7 @@ def test_parallel_isolated_tasks_do_not_mix(agent: Agent) -> None:
     """Each has its own socket, and inherits no other."""
 
     async def steps(executor: Executor) -> list[Any]:
-        return await asyncio.gather(*(executor.run(claim_of("where", n=n)) for n in range(4)))
+        return [*await asyncio.gather(*(executor.run(claim_of("where", n=n)) for n in range(4)))]
 
     results = [json.loads(end.body) for end in executed(agent, steps)]
 

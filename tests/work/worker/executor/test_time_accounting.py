@@ -9,9 +9,6 @@ import pytest
 
 from coordq import Client
 from coordq.base import clock
-from coordq.base.ids import new_id
-from coordq.work.tasks.calls.claim import Claim
-from coordq.work.tasks.spec import TaskSpec
 from coordq.work.worker.executor.time_accounting import TimeAccounting, trimmed
 from coordq.work.worker.shared_claim_table import BUCKETS, CounterField, Histogram, SharedClaimTable
 from tests.fixtures.processes import NewWorker
@@ -90,36 +87,16 @@ def test_histogram_is_sampled_under_load(table: SharedClaimTable) -> None:
     assert sum(table.histogram(Histogram.RUNS)) == pytest.approx(10_000, rel=0.01)
 
 
-def claim(*, version: int = 2) -> Claim:
-    """Return a claim of a task that was enqueued just now."""
-    task_id = new_id()
-    return Claim(task_id, 7, version, 1, 0, TaskSpec("default", "job"), b"{}", f"{task_id}|7")
-
-
-def test_waits_are_measured_for_new_tasks_only(table: SharedClaimTable) -> None:
-    """A claim does not tell since when a retried or delayed task has been ready."""
+def test_one_wait_counts_for_all_tasks_that_were_claimed_together(table: SharedClaimTable) -> None:
+    """They have waited about equally long, and measuring each would be slower."""
     times = TimeAccounting()
-    new, changed = claim(), claim(version=4)
-    created_ms = int(new.id[:9], 32)
 
-    times.add_waits([new], created_ms + 8)
-    times.add_waits([changed], created_ms + 8)
-    times.add_waits([new], created_ms - 5000)
+    times.add_waits(40, 8)
+    times.add_waits(1, 0)
     times.write(table)
 
     counts = table.histogram(Histogram.WAITS)
-    assert {at: amount for at, amount in enumerate(counts) if amount} == {0: 1, 13: 1}
-
-
-def test_one_task_is_measured_for_all_that_were_claimed_together(table: SharedClaimTable) -> None:
-    """They have waited about equally long, and measuring each would be slower."""
-    times = TimeAccounting()
-    many = [claim() for _ in range(40)]
-
-    times.add_waits(many, int(many[-1].id[:9], 32) + 100)
-    times.write(table)
-
-    assert sum(table.histogram(Histogram.WAITS)) == len(many)
+    assert {at: amount for at, amount in enumerate(counts) if amount} == {0: 1, 13: 40}
 
 
 def test_zeros_at_the_end_of_a_histogram_are_not_sent() -> None:

@@ -104,7 +104,7 @@ class ColdTier:
             store, _ = self.open()
             if store is None:
                 return
-            self.blocking(search.collect, [store])
+            self.blocking(search.collect, {"cold": store})
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
             raise type(error)(f"{error} {advice}", code=error.code, **error.facts) from None

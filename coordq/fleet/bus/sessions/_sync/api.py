@@ -10,6 +10,7 @@ from datetime import timedelta
 from random import randrange
 from typing import Any, Final, TypeVar
 
+from coordq.base import tracing
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import new_id, shard_of
@@ -119,18 +120,17 @@ class Session(APIBase):
         if reply:
             header["reply_to"] = reply_address(shard, message_id)
         to = [check_name("agent", name) for name in to]
-        made = encode_message(f"~{self.id}", body, id=message_id, **header)
         expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
-        return self._engine.run(
-            calls.append_turn(
-                self.id,
-                self.agent,
-                made,
-                nonce=nonce or self._speaker.nonce(kind, to, body),
-                to=to,
-                expected_turn=expected,
+        with tracing.sending("say", f"~{self.id}") as note:
+            made = encode_message(f"~{self.id}", body, id=message_id, **header)
+            nonce = nonce or self._speaker.nonce(kind, to, body)
+            sent = self._engine.run(
+                calls.append_turn(
+                    self.id, self.agent, made, nonce=nonce, to=to, expected_turn=expected
+                )
             )
-        )
+            note([sent])
+        return sent
 
     def ask(
         self, to: str, body: Any, /, *, timeout: float = 30.0, on_part: OnPart | None = None

@@ -22,7 +22,7 @@ from coordq.integrations.rq.views._sync.jobs import try_command
 from coordq.work.explain._sync.api import explain_task
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.queues._sync.api import read_stats
+from coordq.work.tasks.queues._sync.stats import find_queue, read_workers
 
 POSITION_MAX: Final = 10_000
 """How far a queue is searched for a job."""
@@ -143,12 +143,13 @@ def _suspension(engine: Engine) -> str:
 
 def _coordq_workers(engine: Engine, job: RQJob) -> tuple[str, int]:
     """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
-    stats, name = read_stats(engine), job.task_queue
-    if any(queue.paused and queue.name == name for queue in stats.queues):
+    name = job.task_queue
+    if (queue := find_queue(engine, name)) and queue.paused:
         return f"coordq's workers take no job from it until `coordq queue resume {name}`.", 0
     if engine.execute(0, "EXISTS", keys.read_only(keys.root(engine.namespace, 0))):
         return "coordq's workers take no job while the fleet is read-only: see `coordq top`.", 0
-    infos = (worker.info for worker in stats.workers if name in worker.info.get("queues", ()))
+    workers = read_workers(engine)
+    infos = (worker.info for worker in workers if name in worker.info.get("queues", ()))
     return "", sum(info.get("state", "running") == "running" for info in infos)
 
 

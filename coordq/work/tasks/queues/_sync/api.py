@@ -4,12 +4,16 @@
 from __future__ import annotations
 
 import builtins
+from typing import Final
 
+from coordq.base.wording import join_names
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
-from coordq.work.tasks.queues.calls import NamespaceStats, Queue
+from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
+from coordq.work.tasks.queues.calls import Queue
+
+NAMED_MAX: Final = 20
 
 
 class QueuesAPI(APIBase):
@@ -17,17 +21,13 @@ class QueuesAPI(APIBase):
 
     def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
-        return [*(read_stats(self._engine)).queues]
+        return read_queues(self._engine)
 
     def get(self, name: str) -> Queue:
         """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
-        stats = read_stats(self._engine)
-        for queue in stats.queues:
-            if queue.name == name:
-                return queue
-        for shard in range(self._shards):  # it may have been skipped: then this raises the reason
-            self._engine.run(calls.get_namespace_stats(shard))
-        names = ", ".join(queue.name for queue in stats.queues) or "none yet"
+        if queue := find_queue(self._engine, name):
+            return queue
+        names = join_names(queue_names(self._engine), NAMED_MAX) or "none yet"
         raise NotFound(
             f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
         )
@@ -88,9 +88,3 @@ class QueuesAPI(APIBase):
                 cancelled, more = self._engine.run(calls.purge_queue(shard, name))
                 total += cancelled
         return total
-
-
-def read_stats(engine: Engine) -> NamespaceStats:
-    """Reads queues, counters and live workers, summed over all shards."""
-    each = [calls.get_namespace_stats(at, skip_unreadable=True) for at in range(engine.shards)]
-    return calls.merge_stats([engine.run(call) for call in each])

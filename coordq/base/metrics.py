@@ -1,0 +1,184 @@
+"""Counters and histograms of what happens in this process. `interfaces/metrics` exports them.
+
+They are plain lists of numbers, so recording needs no library and no lock. A worker's child sends
+its `changes` to the parent, which adds them to its own with `add_changes`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+LABEL_VALUES_MAX: Final = 200
+"""How many queues, channels or task names have series of their own. The rest share OTHER."""
+OTHER: Final = "(other)"
+"""No queue, channel or task can have this name."""
+SHORT_S: Final = (0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60)
+LONG_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
+
+times_handlers = False
+"""Whether each task and message is recorded: only in a worker that has a health port."""
+
+Labels = tuple[str, ...]
+Change = tuple[str, Sequence[str], Sequence[float]]
+"""The name of a metric, the values of its labels, and by how much its numbers have grown."""
+
+
+class Metric:
+    """The definition of a metric, and what this process has recorded of it.
+
+    Args:
+        name: Its name in Prometheus. That of a counter ends with `_total`.
+        description: What it measures, in a sentence.
+        *labels: The names of its labels.
+        buckets: The upper bounds of a histogram's buckets.
+    """
+
+    def __init__(
+        self, name: str, description: str, *labels: str, buckets: Sequence[float] = ()
+    ) -> None:
+        self.name, self.description, self.labels, self.buckets = name, description, labels, buckets
+        self.kind = "histogram" if buckets else "counter" if name.endswith("_total") else "gauge"
+        self.series: dict[Labels, list[float]] = {}
+        """A counter has one number. A histogram has one for each bucket and for +Inf, and a sum."""
+        self._first_labels: set[str] = set()
+
+    def add(self, amount: float, *labels: str) -> None:
+        """Increases a counter."""
+        (self.series.get(labels) or self.numbers(labels))[0] += amount
+
+    def observe(self, value: float, *labels: str, times: int = 1) -> None:
+        """Counts a value in a histogram."""
+        numbers = self.series.get(labels) or self.numbers(labels)
+        numbers[bisect_left(self.buckets, value)] += times
+        numbers[-1] += value * times
+
+    def numbers(self, labels: Labels) -> list[float]:
+        """Returns the numbers of a series, which begin at 0."""
+        if labels and labels[0] not in self._first_labels:
+            if len(self._first_labels) < LABEL_VALUES_MAX:
+                self._first_labels.add(labels[0])
+            else:
+                labels = (OTHER, *labels[1:])
+        return self.series.setdefault(labels, [0] * (len(self.buckets) + 2 if self.buckets else 1))
+
+
+RECORDED: Final[dict[str, Metric]] = {}
+"""The metrics that processes record themselves, by name."""
+
+
+def _recorded(metric: Metric, *values: str) -> Metric:
+    """Registers a metric. Known series start at 0, or Prometheus would miss their first change."""
+    for labels in [(value,) for value in values] if metric.labels else [()]:
+        metric.numbers(labels)
+    return RECORDED.setdefault(metric.name, metric)
+
+
+TASK_WAIT: Final = _recorded(
+    Metric(
+        "coordq_task_wait_duration_seconds",
+        "How long tasks were ready before a worker claimed them.",
+        "queue",
+        buckets=LONG_S,
+    )
+)
+TASK_RUN: Final = _recorded(
+    Metric(
+        "coordq_task_run_duration_seconds",
+        "How long handlers of tasks and messages ran.",
+        "task",
+        buckets=LONG_S,
+    )
+)
+TASK_RUNS: Final = _recorded(
+    Metric("coordq_task_runs_total", "Runs of handlers, by how they ended.", "task", "outcome")
+)
+MESSAGE_WAIT: Final = _recorded(
+    Metric(
+        "coordq_message_wait_duration_seconds",
+        "Time from the publication of a message until a listener began with it.",
+        buckets=LONG_S,
+    )
+)
+PUBLISH_BLOCKED: Final = _recorded(
+    Metric("coordq_publish_blocked_seconds_total", "Time that publishers have waited for room.")
+)
+ROUTING_DURATION: Final = _recorded(
+    Metric("coordq_routing_duration_seconds", "How long routing decisions took.", buckets=SHORT_S)
+)
+ROUTING_DECISIONS: Final = _recorded(
+    Metric("coordq_routing_decisions_total", "Routing decisions, by use of the cache.", "cache"),
+    *("hit", "miss", "bypass"),
+)
+PARTITION_DURATION: Final = _recorded(
+    Metric(
+        "coordq_partition_duration_seconds",
+        "How long network partitions lasted until they healed.",
+        buckets=(10, 30, 60, 300, 900, 3600),
+    )
+)
+CONSENSUS_WRITES: Final = _recorded(
+    Metric("coordq_consensus_writes_total", "Writes to the consensus store.", "outcome"),
+    *("committed", "conflict", "failed"),
+)
+COMMIT_DURATION: Final = _recorded(
+    Metric(
+        "coordq_consensus_commit_duration_seconds",
+        "How long committed writes to the consensus store took.",
+        buckets=SHORT_S,
+    )
+)
+PLAN_CONVERGENCE: Final = _recorded(
+    Metric(
+        "coordq_plan_convergence_duration_seconds",
+        "Time from an edit of a shared plan until another replica had it.",
+        buckets=LONG_S,
+    )
+)
+PLAN_DELTA_BYTES: Final = _recorded(
+    Metric("coordq_plan_delta_bytes_total", "Size of the deltas that replicas of plans have sent.")
+)
+PLAN_STATE_BYTES: Final = _recorded(
+    Metric(
+        "coordq_plan_full_state_bytes_total",
+        "What replicas would have sent if each delta had been the whole plan.",
+    )
+)
+MEMORY_SEARCH: Final = _recorded(
+    Metric(
+        "coordq_memory_search_duration_seconds",
+        "How long searches of the memory took in each tier.",
+        "tier",
+        buckets=SHORT_S,
+    ),
+    *("hot", "warm", "cold"),
+)
+
+
+def record_run(task: str, outcome: str, took_s: float) -> None:
+    """Records one run of a handler."""
+    TASK_RUN.observe(took_s, task)
+    TASK_RUNS.add(1, task, outcome)
+
+
+def changes(sent: dict[tuple[str, Labels], list[float]]) -> list[Change]:
+    """Returns what was recorded since the last call with the same `sent`, which it updates."""
+    found: list[Change] = []
+    for name, metric in RECORDED.items():
+        for labels, current in list(metric.series.items()):
+            numbers = current.copy()
+            before = sent.get((name, labels)) or [0] * len(numbers)
+            if numbers != before:
+                found.append((name, labels, [a - b for a, b in zip(numbers, before, strict=True)]))
+                sent[name, labels] = numbers
+    return found
+
+
+def add_changes(found: Iterable[Any]) -> None:
+    """Adds the `changes` of another process. It may have a newer coordq, with other metrics."""
+    for name, labels, amounts in found:
+        if name in RECORDED and len(labels) == len(RECORDED[name].labels):
+            numbers = RECORDED[name].numbers(tuple(labels))
+            for at, amount in enumerate(amounts if len(amounts) == len(numbers) else ()):
+                numbers[at] += amount

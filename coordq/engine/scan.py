@@ -1,0 +1,29 @@
+"""Reads a whole SET, HASH or ZSET in pages, so that Redis can serve others in between."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE
+
+
+async def scan_set(engine: AsyncEngine, shard: int, key: str) -> set[str]:
+    """Returns the members of a SET."""
+    return {one.decode(errors="replace") for one in await _scan(engine, shard, "SSCAN", key)}
+
+
+async def scan_pairs(engine: AsyncEngine, shard: int, command: str, key: str) -> dict[str, bytes]:
+    """Returns the values of a HASH by field (HSCAN), or the scores of a ZSET by member (ZSCAN)."""
+    flat = await _scan(engine, shard, command, key)
+    return {flat[at].decode(errors="replace"): flat[at + 1] for at in range(0, len(flat), 2)}
+
+
+async def _scan(engine: AsyncEngine, shard: int, command: str, key: str) -> list[bytes]:
+    found: list[bytes] = []
+    cursor = b"0"
+    while True:
+        cursor, page = await engine.execute(shard, command, key, cursor, "COUNT", PAGE)
+        found += page
+        if cursor == b"0":
+            return found

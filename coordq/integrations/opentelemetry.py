@@ -1,0 +1,206 @@
+"""Traces tasks, messages and routing with OpenTelemetry. Needs `pip install 'coordq[otel]'`.
+
+Spans and attributes follow the semantic conventions for messaging, version 1.45.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from importlib.metadata import entry_points
+from typing import TYPE_CHECKING, Any, Final
+
+import coordq
+from coordq.base import settings, tracing
+from coordq.base.json_fields import parse_object
+from coordq.errors import InvalidSetting
+from coordq.work.process import logs
+
+try:
+    from opentelemetry import trace
+    from opentelemetry.context import Context as TraceContext
+    from opentelemetry.trace import Link, SpanKind, StatusCode, TracerProvider
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+except ImportError as missing:
+    raise InvalidSetting(
+        "Traces need the package opentelemetry-api: pip install 'coordq[otel]'."
+    ) from missing
+
+if TYPE_CHECKING:
+    from coordq.fleet.routing.model import RouteDecision
+    from coordq.work.tasks.calls.finish import TaskOutcome
+
+_W3C: Final = TraceContextTextMapPropagator()
+_log = logging.getLogger("coordq")
+
+
+def instrument(tracer_provider: TracerProvider | None = None) -> None:
+    """Turns tracing on for all clients and handlers of this process.
+
+    Call it in the application, and in the module that defines the tasks of a worker. The call is
+    not needed when `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_TRACES_EXPORTER` is set.
+
+    Args:
+        tracer_provider: Where the spans go. Default: the global provider, which the application
+            may also set later.
+    """
+    tracing.tracer = SpanMaker(tracer_provider)
+
+
+def uninstrument() -> None:
+    """Turns tracing off. Tasks and messages still pass on a trace context that they came with."""
+    tracing.tracer = None
+
+
+class SpanMaker:
+    """Makes the spans of coordq; see `base/tracing.py`."""
+
+    def __init__(self, provider: TracerProvider | None) -> None:
+        self.provider = provider
+        self._tracer = trace.get_tracer("coordq", coordq.__version__, provider)
+
+    def current_context(self) -> dict[str, str]:
+        """The headers that continue the current span; none outside a span."""
+        headers: dict[str, str] = {}
+        _W3C.inject(headers)
+        return headers
+
+    @contextmanager
+    def sending(self, operation: str, destination: object) -> Iterator[tracing.NoteResult]:
+        """A producer span. destination: a queue, channel or flow; None for several."""
+        name, attributes = _messaging("send", operation, destination)
+        with self._tracer.start_as_current_span(
+            name, kind=SpanKind.PRODUCER, attributes=attributes
+        ) as span:
+
+            def note(sent: Sequence[Any]) -> None:
+                if len(sent) == 1:
+                    span.set_attribute("messaging.message.id", getattr(sent[0], "id", sent[0]))
+                else:
+                    span.set_attribute("messaging.batch.message_count", len(sent))
+
+            try:
+                yield note
+            except Exception as error:
+                span.set_attribute("error.type", getattr(error, "code", type(error).__name__))
+                raise
+
+    @contextmanager
+    def routing(self) -> Iterator[tracing.NoteResult]:
+        """The span of a routing decision."""
+        with self._tracer.start_as_current_span("route") as span:
+
+            def note(decision: RouteDecision) -> None:
+                span.set_attributes(
+                    {
+                        "coordq.routing.route": decision.route or "",
+                        "coordq.routing.rule": decision.rule,
+                        "coordq.routing.score": decision.score,
+                        "coordq.routing.cache_hit": decision.cached != "no",
+                    }
+                )
+
+            yield note
+
+    async def process(
+        self, claim: Any, agent: str, run: Callable[[Any], Awaitable[TaskOutcome | None]]
+    ) -> TaskOutcome | None:
+        """Runs a task or listener in a consumer span, which is a child of the span that sent it."""
+        # An empty context as the base: the event loop may have inherited any span.
+        parent = _W3C.extract(tracing.context_of(claim), TraceContext())
+        sender = trace.get_current_span(parent).get_span_context()
+        name, attributes = _messaging("process", "process", claim.queue)
+        with self._tracer.start_as_current_span(
+            name,
+            parent,
+            SpanKind.CONSUMER,
+            attributes | _run_attributes(claim, agent),
+            [Link(sender)] if sender.is_valid else None,
+        ) as span:
+            outcome = await run(claim)
+            span.set_attribute("coordq.outcome", "lost" if outcome is None else outcome.kind)
+            if outcome is not None and outcome.kind in {"retry", "failed"}:
+                _record_error(span, parse_object(outcome.body))
+            return outcome
+
+    def flush(self) -> None:
+        """Waits until the spans that have ended are exported. The process is about to exit."""
+        provider = self.provider or trace.get_tracer_provider()
+        if hasattr(provider, "force_flush"):
+            provider.force_flush()
+
+
+def _messaging(kind: str, operation: str, destination: object) -> tuple[str, dict[str, Any]]:
+    """The name and the attributes of a span. Names leave out sessions, as there are many."""
+    attributes = {
+        "messaging.system.name": "coordq",
+        "messaging.operation.type": kind,
+        "messaging.operation.name": operation,
+    }
+    if not isinstance(destination, str):
+        return kind, attributes
+    attributes["messaging.destination.name"] = destination
+    if destination.startswith("~"):
+        return f"{kind} session", attributes | {"gen_ai.conversation.id": destination[1:]}
+    return f"{kind} {destination}", attributes
+
+
+def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
+    is_message = hasattr(claim, "message")
+    attributes = {
+        "messaging.message.id": claim.id,
+        "messaging.client.id": logs.configured.get("who"),
+        "messaging.consumer.group.name": is_message and claim.entry.received.group,
+        "messaging.message.conversation_id": is_message and claim.message.correlation_id,
+        "gen_ai.agent.name": agent,
+        "coordq.task.name": claim.name,
+        "coordq.attempt": claim.attempt,
+        "coordq.flow.id": claim.spec.flow,
+        "coordq.tenant": claim.spec.tenant,
+    }
+    return {name: value for name, value in attributes.items() if value}
+
+
+def _record_error(span: trace.Span, error: dict[str, Any]) -> None:
+    kind, message = str(error.get("type", "")), str(error.get("message", ""))
+    span.set_attribute("error.type", kind)
+    span.set_status(StatusCode.ERROR, f"{kind}: {message}")
+    span.add_event(
+        "exception",
+        {
+            "exception.type": kind,
+            "exception.message": message,
+            "exception.stacktrace": str(error.get("traceback", "")),
+        },
+    )
+
+
+def start(*, own_process: bool) -> None:
+    """Turns tracing on for the `OTEL_*` variables; see `tracing.start_from_environment`."""
+    if tracing.tracer is None:
+        instrument()
+    has_provider = tracing.tracer is not None and tracing.tracer.provider is not None
+    is_unset = isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    if own_process and is_unset and not has_provider:
+        _set_up_sdk()
+
+
+def _set_up_sdk() -> None:
+    """Sets the global provider, with the exporters that the variables name."""
+    exporters = entry_points(group="opentelemetry_traces_exporter")
+    names = settings.trace_exporters()
+    if absent := [name for name in names if name not in exporters.names]:
+        _log.warning(
+            "no spans are exported, because the exporter %s is not installed: "
+            "pip install opentelemetry-sdk opentelemetry-exporter-otlp",
+            absent[0],
+        )
+        return
+    from opentelemetry.sdk import trace as sdk
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+    provider = sdk.TracerProvider()
+    for name in names:
+        provider.add_span_processor(BatchSpanProcessor(exporters[name].load()()))
+    trace.set_tracer_provider(provider)

@@ -1,0 +1,129 @@
+"""`coordq fleet check`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from statistics import median
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq.base import clock
+from coordq.base.durations import format_duration
+from coordq.base.ids import new_id
+from coordq.base.wording import join_names, pluralize
+from coordq.errors import CoordqError, RedisUnreachable
+from coordq.fleet.topology.validate import find_problems
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.views.table import Cell, print_fields, print_json
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.fleet.agents.ping import AgentPing
+
+MESSAGES: Final = 5
+FLOWS_MAX: Final = 10_000
+
+CheckResult = tuple[bool, str]
+"""Whether a check has passed, and what it found."""
+
+
+@click.command("check", cls=CLICommand)
+@option("--agents N", "How many agents must be online.", type=click.IntRange(0), default=1)
+@option("--max-latency", "How long a message may take.", type=DURATION, default="50ms")
+@option("--timeout", "How long to wait for answers.", type=DURATION, default="2s")
+def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeout: float) -> None:
+    """Check that the fleet is ready for work, such as after a deploy.
+
+    The topology must be valid, all registered agents must answer, a message must arrive in time,
+    nothing may be deadlocked, and enough agents must be online. The exit code is 1 if one of these
+    checks fails.
+    """
+    client = cli.client
+    pings = client.fleet.ping(timeout)
+    results = {
+        "topology": _run(partial(_check_topology, client, pings)),
+        "agents": _check_answers(pings),
+        "latency": _run(partial(_check_latency, client, max_latency, timeout)),
+        "deadlocks": _run(partial(_check_deadlocks, client)),
+        "size": _check_size(pings, agents),
+    }
+    is_ok = all(passed for passed, _ in results.values())
+    if cli.json:
+        checks = [{"check": name, "ok": ok, "message": why} for name, (ok, why) in results.items()]
+        print_json({"ok": is_ok, "checks": checks})
+    else:
+        print_fields(
+            (f"{'ok' if ok else 'FAIL':<4} {name}", Cell(why, "green" if ok else "bold red"))
+            for name, (ok, why) in results.items()
+        )
+    if not is_ok:
+        raise click.exceptions.Exit(1)
+
+
+def _run(check: Callable[[], CheckResult]) -> CheckResult:
+    """Runs a check. An error fails only that one, unless Redis is unreachable."""
+    try:
+        return check()
+    except RedisUnreachable:
+        raise
+    except CoordqError as error:
+        return False, str(error)
+
+
+def _check_topology(client: Client, pings: tuple[AgentPing, ...]) -> CheckResult:
+    topology = client.topology.get().topology
+    if topology is None:
+        return True, "none is set, so every agent may send to every other"
+    if problems := find_problems(topology):
+        return False, problems[0].message
+    if missing := sorted(set(topology.members) - {ping.name for ping in pings}):
+        return False, f"members that are not registered: {join_names(missing)}"
+    return True, f"a {topology.kind} of {pluralize(len(topology.members), 'agent')}"
+
+
+def _answers(ping: AgentPing) -> bool:
+    """An agent outside of workers cannot be asked; its heartbeats count as its answer."""
+    return ping.ok or ping.state == "external"
+
+
+def _check_answers(pings: tuple[AgentPing, ...]) -> CheckResult:
+    if silent := [ping.name for ping in pings if not _answers(ping)]:
+        return False, f"no answer from {join_names(silent)}; see `coordq fleet ping`"
+    return True, f"{len(pings)} of {len(pings)} registered agents answer"
+
+
+def _check_size(pings: tuple[AgentPing, ...], wanted: int) -> CheckResult:
+    online = sum(ping.replies > 0 or ping.state == "external" for ping in pings)
+    return online >= wanted, f"{pluralize(online, 'agent')} online, {wanted} expected"
+
+
+def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckResult:
+    """Sends a few messages through the bus to this process, and takes the median."""
+    topic, took_s = f"coordq-check.{new_id()}", []
+    with client.bus.subscribe(topic) as subscription:
+        for _ in range(MESSAGES):
+            began = clock.monotonic()
+            client.bus.publish(topic, None, on_full="reject")
+            delivery = subscription.receive(timeout_s)
+            if delivery is None:
+                return False, f"a message did not arrive within {format_duration(timeout_s * 1000)}"
+            took_s.append(clock.monotonic() - began)
+            delivery.ack()
+    found = f"a message took {median(took_s) * 1000:.1f} ms, and may take {limit_s * 1000:g} ms"
+    return median(took_s) < limit_s, found
+
+
+def _check_deadlocks(client: Client) -> CheckResult:
+    """Cycles of waits are broken when they arise. What is left can only be seen to stand still."""
+    stalled = [one.name for one in client.workers.list() if one.info.get("state") == "stalled"]
+    if stalled:
+        return False, f"the event loop of {join_names(stalled)} is blocked"
+    flows = client.flows.list(state="running", limit=FLOWS_MAX)
+    if stuck := [flow for flow in flows if flow.stuck_reason]:
+        first = f"{stuck[0].id}: {stuck[0].stuck_reason}"
+        return False, f"{pluralize(len(stuck), 'flow')} stuck, such as {first}"
+    return True, "no worker is stalled, and no flow is stuck"

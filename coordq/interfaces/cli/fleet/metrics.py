@@ -1,0 +1,61 @@
+"""`coordq metrics`."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from typing import Final
+
+import click
+
+from coordq.base import features
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.views.table import print_text
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq metrics --host 0.0.0.0
+  coordq metrics --once | grep coordq_tasks
+"""
+
+
+@click.command("metrics", cls=CLICommand, epilog=_EXAMPLES)
+@option("--host", "Address to listen on.", default="127.0.0.1")
+@option("--port", "Port; 0: any free port.", type=click.IntRange(0, 65535), default=8072)
+@option("--once", "Print the metrics and exit.", is_flag=True)
+def metrics_command(cli: GlobalOptions, *, host: str, port: int, once: bool) -> None:
+    """Serve the metrics of the fleet for Prometheus.
+
+    Use it if no supervisor runs: the leading supervisor serves the same at /metrics on its
+    --health-port. It needs `pip install 'coordq[metrics]'`.
+    """
+    from coordq.work.process.logs import set_last_resort
+    from coordq.work.process.main_process import run_main
+
+    features.load_part("render_metrics")  # says at once if the extra is missing
+    set_last_resort()
+    run_main(_serve(cli, host, None if once else port))
+
+
+async def _serve(cli: GlobalOptions, host: str, port: int | None) -> int:
+    from coordq.engine.async_engine import open_async_engine
+    from coordq.interfaces.metrics.exporter import MetricsExporter
+    from coordq.work.process.health_server import HealthServer
+
+    opening = open_async_engine(cli.url, namespace=cli.namespace, redis_timeout_s=cli.redis_timeout)
+    async with await opening as engine:
+        if port is None:
+            exporter = MetricsExporter(engine, "metrics", dict)
+            print_text(*(await exporter.page({})).decode().splitlines())
+            await exporter.close()
+            return 0
+        stopping = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        server = HealthServer(lambda: {"healthy": True, "ready": True}, engine, "metrics")
+        url = f"http://{host}:{await server.open(host, port)}/metrics"
+        cli.print({"url": url}, f"metrics at {url}")
+        await stopping.wait()
+        await server.close()
+    return 0

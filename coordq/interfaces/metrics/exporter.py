@@ -1,0 +1,137 @@
+"""The page /metrics of a worker, a supervisor or `coordq metrics`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import coordq
+from coordq.base import features
+from coordq.base.metrics import LABEL_VALUES_MAX, OTHER, Labels, Metric
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, RedisUnreachable
+from coordq.interfaces.metrics import definitions as defined
+from coordq.interfaces.metrics.definitions import Sample
+
+PING_S: Final = 1.0
+READ_S: Final = 8.0
+"""Prometheus gives a scrape 10 seconds by default."""
+
+_log = logging.getLogger("coordq")
+
+
+class MetricsExporter:
+    """Answers scrapes. role, status: as those of `HealthServer`."""
+
+    def __init__(
+        self, engine: AsyncEngine, role: str, status: Callable[[], dict[str, Any]]
+    ) -> None:
+        # An engine of its own, which does not wait for Redis to come back.
+        self._engine = AsyncEngine(engine.address, redis_timeout_s=0, name="coordq:metrics")
+        self._engine.shards = engine.shards
+        self._role = role
+        self._status = status
+        self._limit = LabelLimit()
+        self._reading = asyncio.Lock()
+        self._errors: dict[str, str] = {}
+
+    async def page(self, _query: dict[str, list[str]]) -> bytes:
+        """Returns the metrics as text. Raises InvalidSetting without the extra `metrics`."""
+        render = await asyncio.to_thread(features.load_part, "render_metrics")
+        samples: list[Sample] = []
+        try:
+            async with asyncio.timeout(PING_S):
+                for shard in range(self._engine.shards):
+                    await self._engine.execute(shard, "PING")
+            if self._role == "metrics" or self._status()["state"] == "leader":
+                async with asyncio.timeout(READ_S), self._reading:
+                    samples += self._limit.apply(await self._read_fleet())
+        except (CoordqError, TimeoutError):
+            samples.append((defined.REDIS_UP, (), 0))
+        else:
+            samples.append((defined.REDIS_UP, (), 1))
+        text: bytes = await asyncio.to_thread(render, [*self._own_samples(), *samples])
+        return text
+
+    def _own_samples(self) -> Iterator[Sample]:
+        status = self._status()
+        yield defined.BUILD_INFO, (self._role, coordq.__version__), 1
+        if self._role == "supervisor":
+            yield defined.LEADING, (), status["state"] == "leader"
+        elif self._role == "worker":
+            yield defined.WORKER_SLOTS, (), status["slots"]
+            yield defined.WORKER_BUSY, (), status["running"]
+            yield defined.WORKER_BUSY_TIME, (), status["worked_s"]
+            yield defined.WORKER_CPU, (), status["cpu_s"]
+            yield defined.WORKER_MEMORY, (), status["memory_bytes"]
+
+    async def _read_fleet(self) -> list[Sample]:
+        """Reads each part by itself: damaged data or a missing right loses only that part."""
+        from coordq.interfaces.metrics.fleet_samples import FleetReader
+
+        samples: list[Sample] = []
+        for name, read in FleetReader(self._engine).collectors().items():
+            error = ""
+            try:
+                samples += [sample async for sample in read()]
+            except RedisUnreachable:
+                raise
+            except CoordqError as raised:
+                error = str(raised)
+            if error and error != self._errors.get(name):
+                _log.warning("the metrics of %s cannot be read: %s", name, error)
+            self._errors[name] = error
+            samples.append((defined.COLLECTOR_SUCCESS, (name,), not error))
+        return samples
+
+    async def close(self) -> None:
+        """Closes its connections."""
+        await self._engine.close()
+
+
+class LabelLimit:
+    """Gives the busiest queues, channels and judges their own series, and the rest a shared one."""
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[Metric, Labels], float] = {}
+        self._shared_totals: dict[tuple[Metric, Labels], float] = {}
+
+    def apply(self, samples: Sequence[Sample]) -> list[Sample]:
+        """Returns the samples of one scrape, with at most LABEL_VALUES_MAX values of a label."""
+        kept = _busiest(samples)
+        found: list[Sample] = []
+        shared: dict[tuple[Metric, Labels], float] = {}
+        for metric, labels, value in samples:
+            if not labels or labels[0] in kept[metric.labels[0]]:
+                found.append((metric, labels, value))
+                continue
+            key = metric, (OTHER, *labels[1:])
+            if metric.kind == "counter":
+                # Not the sum: that would fall, like a restart, when a name leaves this series.
+                before = self._last.get((metric, labels), 0)
+                grown = value - before if value >= before else value
+                self._shared_totals[key] = self._shared_totals.get(key, 0) + grown
+            elif metric in {defined.OLDEST_READY, defined.QUEUE_PAUSED, defined.CHANNEL_BLOCKED}:
+                shared[key] = max(shared.get(key, 0), value)
+            else:
+                shared[key] = shared.get(key, 0) + value
+        self._last.update(((metric, labels), value) for metric, labels, value in samples)
+        if len(self._last) > 2 * len(samples):  # forget the names that are gone
+            self._last = {(metric, labels): value for metric, labels, value in samples}
+        return found + [(*key, value) for key, value in (shared | self._shared_totals).items()]
+
+
+def _busiest(samples: Sequence[Sample]) -> dict[str, set[str]]:
+    """For each label that comes first in a metric, the values whose counters are the highest."""
+    totals: dict[str, Counter[str]] = {}
+    for metric, labels, value in samples:
+        if labels:
+            amount = int(value) if metric.kind == "counter" else 0
+            totals.setdefault(metric.labels[0], Counter())[labels[0]] += amount
+    return {
+        label: {value for value, _ in counts.most_common(LABEL_VALUES_MAX)}
+        for label, counts in totals.items()
+    }

@@ -1,0 +1,202 @@
+"""Reads the metrics of the whole fleet from Redis, in calls that are all small."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base import features
+from coordq.base.names import NAME
+from coordq.base.untrusted_data import count_or_zero
+from coordq.engine import agent_keys, keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.engine.scan import scan_pairs
+from coordq.engine.schema import read_info, read_time
+from coordq.fleet.breakers.api import read_states
+from coordq.fleet.bus import keys as bus_keys
+from coordq.fleet.bus.calls.queries import ChannelView, list_channels
+from coordq.fleet.supervisor.calls import get_leader
+from coordq.fleet.supervisor.membership.member_list import STATE_FIELD
+from coordq.fleet.supervisor.membership.partition import read_detector_state
+from coordq.interfaces.metrics import definitions as defined
+from coordq.interfaces.metrics.definitions import Sample
+from coordq.work.tasks.queues.stats import read_queues, read_workers
+
+PAGE: Final = 25
+"""Channels or circuit breakers in one call; each takes several commands."""
+BLOCKED_MS: Final = 2500
+"""A publisher that waits for room asks again within this time."""
+EVENTS: Final = (
+    *("worker-dead", "worker-stalled", "worker-cut-off", "worker-flapping", "redis-outage"),
+    *("leader-isolated", "restart-limit-reached", "schedule-skipped", "flow-stuck"),
+    *("bus-order-gap", "bus-group-dropped", "plan-diverged"),
+)
+"""The events that mean trouble, and have no metric of their own."""
+_BREAKER_EVENTS: Final = {"open": "opened", "half-open": "half-open", "closed": "closed"}
+_CONFLICTS: Final = ("concurrent-write", "not-repeated", "stale-read", "similar")
+
+
+class FleetReader:
+    """Reads the samples of one scrape. Its methods raise the errors of the engine."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._roots = [keys.root(engine.namespace, shard) for shard in range(engine.shards)]
+        self._counters: Counter[str] = Counter()
+
+    def collectors(self) -> dict[str, Callable[[], AsyncIterator[Sample]]]:
+        """The methods that yield samples, by name, in the order in which they must run."""
+        return {
+            "counters": self._read_counters,
+            "queues": self._read_queues,
+            "schedules": self._read_schedules,
+            "bus": self._read_bus,
+            "breakers": self._read_breakers,
+            "workers": self._read_workers,
+            "leader": self._read_leader,
+            "redis": self._read_servers,
+            **({"judges": self._read_judges} if features.is_installed("verdicts") else {}),
+            **({"memory": self._read_memory} if features.is_installed("memory") else {}),
+        }
+
+    async def _on_each_shard(self, command: str, key: Callable[[str], str], *args: Any) -> Any:
+        execute = self._engine.execute
+        return [await execute(at, command, key(root), *args) for at, root in enumerate(self._roots)]
+
+    async def _hash(self, key: Callable[[str], str], shard: int = 0) -> dict[str, bytes]:
+        return await scan_pairs(self._engine, shard, "HSCAN", key(self._roots[shard]))
+
+    async def _now_ms(self) -> int:
+        return read_time(await self._engine.execute(0, "TIME"))
+
+    async def _read_counters(self) -> AsyncIterator[Sample]:
+        counters = self._counters
+        for shard in range(self._engine.shards):
+            stored = await self._hash(keys.counters, shard)
+            counters.update({field: count_or_zero(value) for field, value in stored.items()})
+        yield defined.ELECTIONS, (), counters["event leader-elected"]
+        yield defined.ELECTION_TIME, (), counters["election-ms"] / 1000
+        yield defined.PARTITIONS, (), counters["event partition-detected"]
+        yield defined.SESSIONS, (), counters["sessions"]
+        yield defined.PARTICIPANTS, (), counters["participants"]
+        for state, event in _BREAKER_EVENTS.items():
+            yield defined.BREAKER_CHANGES, (state,), counters[f"event breaker-{event}"]
+        for event in EVENTS:
+            yield defined.EVENTS, (event,), counters[f"event {event}"]
+        for kind in ("tasks", "questions", "channels"):
+            yield defined.DEADLOCKS, (kind,), counters[f"deadlock {kind}"]
+        for kind in _CONFLICTS:
+            yield defined.PLAN_CONFLICTS, (kind,), counters[f"conflict {kind}"]
+
+    async def _read_queues(self) -> AsyncIterator[Sample]:
+        for queue in await read_queues(self._engine):
+            name = (queue.name,)
+            for state in ("waiting", "scheduled", "ready", "running", "suspended"):
+                yield defined.TASKS, (queue.name, state), getattr(queue, state)
+            for state in ("succeeded", "failed", "cancelled"):
+                yield defined.ENDED, (queue.name, state), getattr(queue, state)
+            age_ms = 0 if queue.paused else queue.oldest_ready_ms or 0
+            yield defined.OLDEST_READY, name, age_ms / 1000
+            yield defined.QUEUE_PAUSED, name, queue.paused
+            yield defined.ENQUEUED, name, queue.enqueued
+            yield defined.RETRIED, name, queue.retried
+            yield defined.RECLAIMED, name, queue.reclaimed
+        yield defined.DEAD_LETTERS, ("task",), sum(await self._on_each_shard("ZCARD", keys.dead))
+        yield defined.FLOWS, (), sum(await self._on_each_shard("ZCARD", keys.flows_open))
+
+    async def _read_schedules(self) -> AsyncIterator[Sample]:
+        firsts = await self._on_each_shard("ZRANGE", keys.schedules, 0, 0, "WITHSCORES")
+        now_ms = await self._now_ms()
+        due_ms = min([now_ms, *(float(first[1]) for first in firsts if first)])
+        yield defined.SCHEDULE_DELAY, (), (now_ms - due_ms) / 1000
+
+    async def _read_bus(self) -> AsyncIterator[Sample]:
+        now_ms = await self._now_ms()
+        channels: dict[str, ChannelView] = {}
+        for shard, root in enumerate(self._roots):
+            # By name, since the order of the index changes with each message.
+            names = await scan_pairs(self._engine, shard, "ZSCAN", bus_keys.channels(root))
+            for some in chunks(sorted(names), PAGE):
+                found = await self._engine.run(list_channels(shard, " ".join(some)))
+                channels |= {channel.name: channel for channel in found}
+        for name, channel in channels.items():
+            yield defined.PUBLISHED, (name,), channel.published
+            yield defined.HANDLED, (name,), channel.handled
+            yield defined.MESSAGE_BACKLOG, (name,), channel.entries
+            yield defined.CHANNEL_BLOCKED, (name,), now_ms - channel.full_ms < BLOCKED_MS
+        dead = await self._on_each_shard("XLEN", bus_keys.dead_letters)
+        yield defined.DEAD_LETTERS, ("message",), sum(dead)
+
+    async def _read_breakers(self) -> AsyncIterator[Sample]:
+        subjects = await scan_pairs(self._engine, 0, "ZSCAN", keys.breakers(self._roots[0]))
+        states: Counter[str] = Counter()
+        for some in chunks(sorted(filter(NAME.match, subjects)), PAGE):
+            states.update((await read_states(self._engine, some)).values())
+        for state in _BREAKER_EVENTS:
+            yield defined.BREAKERS, (state,), states[state]
+
+    async def _read_workers(self) -> AsyncIterator[Sample]:
+        infos = [worker.info for worker in await read_workers(self._engine)]
+        states = Counter(info.get("state", "running") for info in infos)
+        for state in ("running", "draining", "stalled"):
+            yield defined.WORKERS, (state,), states[state]
+        hosted = (agent for info in infos for agent in info.get("agents", ()))
+        online = {str(agent.get("name")) for agent in hosted if isinstance(agent, dict)}
+        now_ms = await self._now_ms()
+        for name, entry in (await self._hash(agent_keys.external_agents)).items():
+            if count_or_zero(entry.partition(b" ")[0]) > now_ms:
+                online.add(name)
+        registered = await self._engine.execute(0, "HLEN", agent_keys.agents(self._roots[0]))
+        yield defined.AGENTS, ("online",), len(online)
+        yield defined.AGENTS, ("offline",), max(0, registered - len(online))
+
+    async def _read_leader(self) -> AsyncIterator[Sample]:
+        engine, root = self._engine, self._roots[0]
+        yield defined.HAS_LEADER, (), (await engine.run(get_leader())).leader is not None
+        state = await engine.execute(0, "HGET", keys.member_list(root), STATE_FIELD)
+        yield defined.PARTITIONED, (), len(read_detector_state(state).partitions)
+        yield defined.READ_ONLY, (), any(await self._on_each_shard("EXISTS", keys.read_only))
+
+    async def _read_servers(self) -> AsyncIterator[Sample]:
+        for shard in range(self._engine.shards if self._engine.address.kind == "cluster" else 1):
+            info = read_info(await self._engine.execute(shard, "INFO", "memory"))
+            with suppress(KeyError, ValueError):  # a managed Redis may leave them out
+                yield defined.REDIS_MEMORY, (str(shard),), int(info["used_memory"])
+                yield defined.REDIS_MAX_MEMORY, (str(shard),), int(info["maxmemory"])
+
+    async def _read_judges(self) -> AsyncIterator[Sample]:
+        from coordq.coordination.verdicts.keys import judge_records
+
+        groups = {field.split(" ")[1] for field in self._counters if field.startswith("verdict ")}
+        for group in sorted(filter(NAME.match, groups)):
+            for outcome in ("decided", "no-agreement", "abandoned"):
+                amount = self._counters[f"verdict {group} {outcome}"]
+                yield defined.VERDICTS, (group, outcome), amount
+            key = judge_records(self._roots[0], group)
+            records = await scan_pairs(self._engine, 0, "HSCAN", key)
+            for judge in sorted({field.partition(" ")[0] for field in records}):
+                for metric, label, counter in _JUDGE_COUNTERS:
+                    amount = count_or_zero(records.get(f"{judge} {counter}"))
+                    yield metric, (judge, group, label), amount
+
+    async def _read_memory(self) -> AsyncIterator[Sample]:
+        from coordq.coordination.memory.keys import memory_counts
+
+        entries: Counter[str] = Counter()
+        for field, amount in (await self._hash(memory_counts)).items():
+            entries[field.rpartition(" ")[2]] += count_or_zero(amount)
+        for tier in ("hot", "warm", "cold"):
+            yield defined.MEMORY_ENTRIES, (tier,), entries[tier]
+
+
+_JUDGE_COUNTERS: Final = (
+    (defined.JUDGE_VOTES, "agreed", "agreed"),
+    (defined.JUDGE_VOTES, "disagreed", "disagreed"),
+    (defined.JUDGE_VOTES, "missed", "missed"),
+    (defined.JUDGE_MISCONDUCT, "equivocation", "equivocations"),
+    (defined.JUDGE_MISCONDUCT, "bad-signature", "bad_signatures"),
+)
+"""Each metric with its last label, and the field of `JudgeRecord` that it shows."""

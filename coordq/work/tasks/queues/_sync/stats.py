@@ -1,0 +1,80 @@
+# Generated from ../stats.py by scripts/generate_sync_client.py: do not edit.
+"""Reads queues, workers and totals in pages, so that no call depends on how many there are.
+
+The pages are not read at one moment: a task that moves meanwhile can be counted twice, or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from coordq.base.untrusted_data import read_each
+from coordq.engine import keys
+from coordq.engine._sync.scan import scan_pairs, scan_set
+from coordq.engine.call import chunks
+from coordq.engine.schema import read_time
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.queues import calls
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
+
+PAGE: Final = 100
+
+
+def read_stats(engine: Engine) -> NamespaceStats:
+    """Reads queues, counters and live workers, summed over all shards."""
+    queues, workers = read_queues(engine), read_workers(engine)
+    counts = [engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
+    running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
+    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))
+
+
+def queue_names(engine: Engine) -> list[str]:
+    """Reads the names of all queues, sorted."""
+    names: set[str] = set()
+    for shard in range(engine.shards):
+        names |= scan_set(engine, shard, keys.queues(keys.root(engine.namespace, shard)))
+    return sorted(names)
+
+
+def read_queues(engine: Engine, names: Iterable[str] | None = None) -> list[Queue]:
+    """Reads all queues, or those of `names` that exist, by name. A damaged one is left out."""
+    wanted = queue_names(engine) if names is None else sorted(names)
+    parts: dict[str, list[Queue]] = {name: [] for name in wanted}
+    for part in read_each("queue", calls.read_queue, _read_rows(engine, wanted)):
+        parts[part.name].append(part)
+    return [calls.merge_queues(found) for found in parts.values() if found]
+
+
+def find_queue(engine: Engine, name: str) -> Queue | None:
+    """Reads one queue; None if it does not exist. Raises UnrecognizedData."""
+    parts = [calls.read_queue(*row) for row in _read_rows(engine, [str(name)])]
+    return calls.merge_queues(parts) if parts else None
+
+
+def _read_rows(engine: Engine, names: list[str]) -> list[tuple[str, list[bytes], int]]:
+    """Reads the arguments of `read_queue` from each shard that knows one of these queues."""
+    rows: list[tuple[str, list[bytes], int]] = []
+    for shard in range(engine.shards):
+        done = 0
+        while done < len(names):
+            page = engine.run(calls.get_queues(shard, names[done : done + PAGE]))
+            rows += [(name, fields, age) for name, fields, age in page if fields is not None]
+            done += len(page)
+    return rows
+
+
+def read_workers(engine: Engine) -> list[WorkerView]:
+    """Reads the live workers by name, from shard 0, where each of them reports."""
+    root = keys.root(engine.namespace, 0)
+    beats = scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
+    now_ms = read_time(engine.execute(0, "TIME")) if beats else 0
+    workers: list[WorkerView] = []
+    for names in chunks(sorted(beats), PAGE):
+        infos = engine.execute(0, "MGET", *(keys.worker(root, name) for name in names))
+        workers += [
+            calls.read_worker(name, beats[name], info, now_ms)
+            for name, info in zip(names, infos, strict=True)
+            if info is not None
+        ]
+    return workers

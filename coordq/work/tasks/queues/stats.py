@@ -1,0 +1,81 @@
+"""Reads queues, workers and totals in pages, so that no call depends on how many there are.
+
+The pages are not read at one moment: a task that moves meanwhile can be counted twice, or not.
+"""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from coordq.base.untrusted_data import read_each
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.engine.scan import scan_pairs, scan_set
+from coordq.engine.schema import read_time
+from coordq.work.tasks.queues import calls
+from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
+
+PAGE: Final = 100
+
+
+async def read_stats(engine: AsyncEngine) -> NamespaceStats:
+    """Reads queues, counters and live workers, summed over all shards."""
+    queues, workers = await read_queues(engine), await read_workers(engine)
+    counts = [await engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
+    running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
+    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))
+
+
+async def queue_names(engine: AsyncEngine) -> list[str]:
+    """Reads the names of all queues, sorted."""
+    names: set[str] = set()
+    for shard in range(engine.shards):
+        names |= await scan_set(engine, shard, keys.queues(keys.root(engine.namespace, shard)))
+    return sorted(names)
+
+
+async def read_queues(engine: AsyncEngine, names: Iterable[str] | None = None) -> list[Queue]:
+    """Reads all queues, or those of `names` that exist, by name. A damaged one is left out."""
+    wanted = await queue_names(engine) if names is None else sorted(names)
+    parts: dict[str, list[Queue]] = {name: [] for name in wanted}
+    for part in read_each("queue", calls.read_queue, await _read_rows(engine, wanted)):
+        parts[part.name].append(part)
+    return [calls.merge_queues(found) for found in parts.values() if found]
+
+
+async def find_queue(engine: AsyncEngine, name: str) -> Queue | None:
+    """Reads one queue; None if it does not exist. Raises UnrecognizedData."""
+    parts = [calls.read_queue(*row) for row in await _read_rows(engine, [str(name)])]
+    return calls.merge_queues(parts) if parts else None
+
+
+async def _read_rows(engine: AsyncEngine, names: list[str]) -> list[tuple[str, list[bytes], int]]:
+    """Reads the arguments of `read_queue` from each shard that knows one of these queues."""
+    rows: list[tuple[str, list[bytes], int]] = []
+    for shard in range(engine.shards):
+        done = 0
+        while done < len(names):
+            page = await engine.run(calls.get_queues(shard, names[done : done + PAGE]))
+            rows += [(name, fields, age) for name, fields, age in page if fields is not None]
+            done += len(page)
+    return rows
+
+
+async def read_workers(engine: AsyncEngine) -> list[WorkerView]:
+    """Reads the live workers by name, from shard 0, where each of them reports."""
+    root = keys.root(engine.namespace, 0)
+    beats = await scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
+    now_ms = read_time(await engine.execute(0, "TIME")) if beats else 0
+    workers: list[WorkerView] = []
+    for names in chunks(sorted(beats), PAGE):
+        infos = await engine.execute(0, "MGET", *(keys.worker(root, name) for name in names))
+        workers += [
+            calls.read_worker(name, beats[name], info, now_ms)
+            for name, info in zip(names, infos, strict=True)
+            if info is not None
+        ]
+    return workers

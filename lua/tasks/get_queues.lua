@@ -1,0 +1,78 @@
+--[[
+tasks/get_queues: returns the settings and counters of queues, as many as its budget of work allows.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...]         queues, at most 100
+
+Returns  {{field, value, ...}, oldest_ready_ms, ...} for the first of these queues, and for one at least
+         fields           see lib/queue; false when the shard does not know the queue
+         oldest_ready_ms  for how long the oldest task has been ready, -1 when none is
+
+Only the LISTS_MAX ready lists of a queue that come first, and the one that comes last, are looked at. So with more
+task names or tenants than that, the age can be too low.
+]]
+--- @include lib/clock
+local LISTS_MAX, ENTRIES_MAX, budget = 50, 4, 200
+
+local function call(...)
+  budget = budget - 1
+  return redis.call(...)
+end
+
+local function ready_lists(queue)
+  local key, lists = KEYS[1] .. 'ready-index:' .. queue, {}
+  local ranked = call('ZRANGE', key, 0, LISTS_MAX - 1)
+  if #ranked == LISTS_MAX then table.insert(ranked, 2, call('ZRANGE', key, -1, -1)[1]) end
+  for _, list in ipairs(ranked) do
+    if #lists > LISTS_MAX then break end
+    if string.sub(list, -1) == '~' then
+      local tenants = call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, LISTS_MAX - #lists)
+      for _, tenant in ipairs(tenants) do lists[#lists + 1] = list .. tenant end
+    else
+      lists[#lists + 1] = list
+    end
+  end
+  return lists
+end
+
+-- Returns since when the oldest task at the head of a list is ready. A task that was resumed or given back stands
+-- before older ones, and an entry may belong to a task that has moved on: the first line of the record tells.
+local function ready_since(key)
+  local oldest, moment
+  for _, entry in ipairs(call('LRANGE', key, 0, ENTRIES_MAX - 1)) do
+    moment = tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or now
+    budget = budget - 1
+    local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, 22), 0, 63)
+    if type(status) == 'string' and string.sub(status, 1, 1) == 'q' then
+      local since = tonumber(string.match(status, '^q%d+ %d+ %d+ %d+ ([1-9]%d*) ') or moment)
+      oldest = math.min(oldest or since, since)
+      if since == moment then break end
+    end
+  end
+  return oldest or moment
+end
+
+local function oldest_ready_ms(queue, fields)
+  local age, ready = -1, 0
+  for at = 1, #fields, 2 do
+    if fields[at] == 'ready' then ready = tonumber(fields[at + 1]) or 0 end
+  end
+  for _, list in ipairs(ready > 0 and ready_lists(queue) or {}) do
+    local since = ready_since(KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+    if since then age = math.max(age, 0, now - since) end
+  end
+  return age
+end
+
+local reply = {}
+for _, queue in ipairs(ARGV) do
+  local fields = redis.pcall('HGETALL', KEYS[1] .. 'queue:' .. queue)
+  if fields.err then fields = { 'ready', 'a key of another type' } end -- which the client cannot read
+  budget = budget - 2
+  local is_known = #fields > 0 or call('SISMEMBER', KEYS[1] .. 'queues', queue) == 1
+  reply[#reply + 1] = is_known and fields
+  reply[#reply + 1] = oldest_ready_ms(queue, fields)
+  if budget <= 0 then break end
+end
+return reply

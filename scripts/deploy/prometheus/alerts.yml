@@ -1,0 +1,172 @@
+# Alert rules for coordq. Test changes with: promtool test rules alerts_test.yml
+#
+# Each `runbook` names a section of docs/production/troubleshooting.md.
+# If one Prometheus watches several fleets, give their targets different `namespace` labels.
+# The fleet's metrics move from one supervisor to the next, so rules take their `max` first.
+groups:
+  - name: coordq-coordination
+    rules:
+      - alert: CoordqLatencyHigh
+        expr: |-
+          histogram_quantile(0.95, sum by (namespace, le) (rate(coordq_message_wait_duration_seconds_bucket[5m]))) > 1
+        for: 5m
+        labels: { severity: warning, operation: message }
+        annotations:
+          summary: "More than 5 % of messages wait more than 1 s for their listener."
+          runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+      - alert: CoordqLatencyHigh
+        expr: |-
+          histogram_quantile(0.95, sum by (namespace, le) (rate(coordq_routing_duration_seconds_bucket[5m]))) > 1
+        for: 5m
+        labels: { severity: warning, operation: routing }
+        annotations:
+          summary: "More than 5 % of routing decisions take more than 1 s."
+          runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+      - alert: CoordqLatencyHigh
+        expr: |-
+          histogram_quantile(0.95, sum by (namespace, le) (rate(coordq_consensus_commit_duration_seconds_bucket[5m]))) > 1
+        for: 5m
+        labels: { severity: warning, operation: commit }
+        annotations:
+          summary: "More than 5 % of commits to the consensus store take more than 1 s."
+          runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+      - alert: CoordqRoutingCacheHitsLow
+        expr: |-
+          sum by (namespace) (increase(coordq_routing_decisions_total{cache="hit"}[15m]))
+            / (sum by (namespace) (increase(coordq_routing_decisions_total{cache!="bypass"}[15m])) >= 100)
+            < 0.3
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "Fewer than 30 % of routing decisions come from the cache."
+          runbook: docs/production/troubleshooting.md#the-routing-cache-is-rarely-hit
+
+      - alert: CoordqBreakersOpenOften
+        expr: |-
+          increase(max by (namespace) (coordq_breaker_changes_total{state="open"})[1h:]) > 10
+        labels: { severity: warning }
+        annotations:
+          summary: "Circuit breakers have opened more than 10 times in an hour."
+          runbook: docs/production/troubleshooting.md#failures-spread-from-agent-to-agent
+
+      - alert: CoordqPlanConvergenceSlow
+        expr: |-
+          histogram_quantile(0.95, sum by (namespace, le) (rate(coordq_plan_convergence_duration_seconds_bucket[5m]))) > 5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 5 % of edits of shared plans take more than 5 s to reach other replicas."
+          runbook: docs/production/troubleshooting.md#replicas-of-a-plan-differ
+
+      - alert: CoordqPlanConflictsFrequent
+        expr: |-
+          60 * sum by (namespace) (rate(max by (namespace, kind) (coordq_plan_conflicts_total)[2m:]))
+            > 100
+        labels: { severity: warning }
+        annotations:
+          summary: "Shared plans have more than 100 conflicts a minute."
+          runbook: docs/production/troubleshooting.md#a-plan-has-many-conflicts
+
+      - alert: CoordqByzantineJudgeDetected
+        expr: |-
+          sum by (namespace, group) (
+            increase(max by (namespace, group, judge, kind) (coordq_judge_misconduct_total)[1h:])
+          ) > 1.5 # two or more; increase() extrapolates, so one can count as a little more than 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Judges of the group {{ $labels.group }} were caught lying more than once in an hour."
+          runbook: docs/production/troubleshooting.md#an-agent-lies
+
+      - alert: CoordqJudgeDisagreesOften
+        expr: |-
+          increase(max by (namespace, group, judge) (coordq_judge_votes_total{vote="agreed"})[1h:])
+            / (
+              sum without (vote) (
+                increase(max by (namespace, group, judge, vote) (coordq_judge_votes_total{vote!="missed"})[1h:])
+              ) >= 10
+            )
+            < 0.6
+        labels: { severity: info }
+        annotations:
+          summary: "Judge {{ $labels.judge }} agrees with fewer than 60 % of the decisions. It is not excluded."
+          runbook: docs/production/troubleshooting.md#a-judge-often-disagrees
+
+  - name: coordq-queues
+    rules:
+      - alert: CoordqReadyTasksOld
+        expr: |-
+          max by (namespace, queue) (coordq_oldest_ready_task_age_seconds) > 300
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A task of the queue {{ $labels.queue }} has been ready for more than 5 minutes."
+          runbook: docs/production/troubleshooting.md#tasks-wait-too-long
+
+      - alert: CoordqDeadLettersGrowing
+        expr: |-
+          increase(max by (namespace, queue) (coordq_tasks_ended_total{state="failed"})[10m:]) > 0
+        for: 15m
+        labels: { severity: warning, kind: task }
+        annotations:
+          summary: "Tasks of the queue {{ $labels.queue }} keep becoming dead letters."
+          runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
+      - alert: CoordqDeadLettersGrowing
+        expr: |-
+          delta(max by (namespace) (coordq_dead_letters{kind="message"})[10m:]) > 0
+        for: 15m
+        labels: { severity: warning, kind: message }
+        annotations:
+          summary: "Messages keep becoming dead letters."
+          runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
+      - alert: CoordqNoLeader
+        expr: |-
+          group by (namespace) (coordq_build_info)
+            unless max by (namespace) (coordq_has_leader) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No supervisor leads the fleet."
+          runbook: docs/production/troubleshooting.md#there-is-no-leader
+
+      - alert: CoordqNoWorkers
+        expr: |-
+          max by (namespace) (coordq_workers{state="running"}) == 0
+            and max by (namespace) (coordq_tasks{state="ready"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Tasks are ready, and no worker is running."
+          runbook: docs/production/troubleshooting.md#there-are-no-workers
+
+      - alert: CoordqSchedulesLate
+        expr: |-
+          max by (namespace) (coordq_schedule_delay_seconds) > 60
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A schedule has been due for more than a minute."
+          runbook: docs/production/troubleshooting.md#schedules-are-late
+
+      - alert: CoordqRedisNearlyFull
+        expr: |-
+          max by (namespace, shard) (coordq_redis_memory_used_bytes / (coordq_redis_memory_max_bytes > 0))
+            > 0.9
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Redis uses more than 90 % of its maxmemory."
+          runbook: docs/production/troubleshooting.md#redis-is-nearly-full
+
+      - alert: CoordqRedisUnreachable
+        expr: |-
+          count by (namespace) (coordq_redis_up == 0) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} processes cannot reach Redis."
+          runbook: docs/production/troubleshooting.md#redis-is-unreachable

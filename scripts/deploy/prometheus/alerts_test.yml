@@ -1,0 +1,277 @@
+# Tests of alerts.yml: promtool test rules alerts_test.yml
+# In each test the fleet "bad" is beyond the threshold, and the fleet "good" is within it.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: CoordqLatencyHigh (message)
+    interval: 1m
+    input_series:
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="bad",le="1.0"}', values: 0+90x20 }
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="good",le="1.0"}', values: 0+99x20 }
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="bad",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="good",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="bad",le="+Inf"}', values: 0+100x20 }
+      - { series: 'coordq_message_wait_duration_seconds_bucket{namespace="good",le="+Inf"}', values: 0+100x20 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CoordqLatencyHigh
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, operation: message }
+            exp_annotations:
+              summary: More than 5 % of messages wait more than 1 s for their listener.
+              runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+  - name: CoordqLatencyHigh (routing)
+    interval: 1m
+    input_series:
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="bad",le="1.0"}', values: 0+90x20 }
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="good",le="1.0"}', values: 0+99x20 }
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="bad",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="good",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="bad",le="+Inf"}', values: 0+100x20 }
+      - { series: 'coordq_routing_duration_seconds_bucket{namespace="good",le="+Inf"}', values: 0+100x20 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CoordqLatencyHigh
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, operation: routing }
+            exp_annotations:
+              summary: More than 5 % of routing decisions take more than 1 s.
+              runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+  - name: CoordqLatencyHigh (commit)
+    interval: 1m
+    input_series:
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="bad",le="1.0"}', values: 0+90x20 }
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="good",le="1.0"}', values: 0+99x20 }
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="bad",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="good",le="2.5"}', values: 0+100x20 }
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="bad",le="+Inf"}', values: 0+100x20 }
+      - { series: 'coordq_consensus_commit_duration_seconds_bucket{namespace="good",le="+Inf"}', values: 0+100x20 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CoordqLatencyHigh
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, operation: commit }
+            exp_annotations:
+              summary: More than 5 % of commits to the consensus store take more than 1 s.
+              runbook: docs/production/troubleshooting.md#coordination-is-slow
+
+  - name: CoordqRoutingCacheHitsLow
+    interval: 1m
+    input_series:
+      - { series: 'coordq_routing_decisions_total{namespace="bad",cache="hit"}', values: 0+29x40 }
+      - { series: 'coordq_routing_decisions_total{namespace="good",cache="hit"}', values: 0+31x40 }
+      - { series: 'coordq_routing_decisions_total{namespace="bad",cache="miss"}', values: 0+71x40 }
+      - { series: 'coordq_routing_decisions_total{namespace="good",cache="miss"}', values: 0+69x40 }
+      - { series: 'coordq_routing_decisions_total{namespace="bad",cache="bypass"}', values: 0+0x40 }
+      - { series: 'coordq_routing_decisions_total{namespace="good",cache="bypass"}', values: 0+500x40 }
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: CoordqRoutingCacheHitsLow
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: info }
+            exp_annotations:
+              summary: Fewer than 30 % of routing decisions come from the cache.
+              runbook: docs/production/troubleshooting.md#the-routing-cache-is-rarely-hit
+
+  - name: CoordqBreakersOpenOften
+    interval: 1m
+    input_series:
+      - { series: 'coordq_breaker_changes_total{namespace="bad",state="open",instance="first-leader"}', values: 0+1x6 stale }
+      - { series: 'coordq_breaker_changes_total{namespace="good",state="open",instance="first-leader"}', values: 0+1x6 stale }
+      - { series: 'coordq_breaker_changes_total{namespace="bad",state="open",instance="next-leader"}', values: _x7 7+1x5 12x60 }
+      - { series: 'coordq_breaker_changes_total{namespace="good",state="open",instance="next-leader"}', values: _x7 7+1x2 9x60 }
+    alert_rule_test:
+      - eval_time: 55m
+        alertname: CoordqBreakersOpenOften
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: Circuit breakers have opened more than 10 times in an hour.
+              runbook: docs/production/troubleshooting.md#failures-spread-from-agent-to-agent
+
+  - name: CoordqPlanConvergenceSlow
+    interval: 1m
+    input_series:
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="bad",le="5.0"}', values: 0+90x20 }
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="good",le="5.0"}', values: 0+99x20 }
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="bad",le="10.0"}', values: 0+100x20 }
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="good",le="10.0"}', values: 0+100x20 }
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="bad",le="+Inf"}', values: 0+100x20 }
+      - { series: 'coordq_plan_convergence_duration_seconds_bucket{namespace="good",le="+Inf"}', values: 0+100x20 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CoordqPlanConvergenceSlow
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: More than 5 % of edits of shared plans take more than 5 s to reach other replicas.
+              runbook: docs/production/troubleshooting.md#replicas-of-a-plan-differ
+
+  - name: CoordqPlanConflictsFrequent
+    interval: 1m
+    input_series:
+      - { series: 'coordq_plan_conflicts_total{namespace="bad",kind="concurrent-write"}', values: 0+60x10 }
+      - { series: 'coordq_plan_conflicts_total{namespace="good",kind="concurrent-write"}', values: 0+45x10 }
+      - { series: 'coordq_plan_conflicts_total{namespace="bad",kind="stale-read"}', values: 0+50x10 }
+      - { series: 'coordq_plan_conflicts_total{namespace="good",kind="stale-read"}', values: 0+45x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqPlanConflictsFrequent
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: Shared plans have more than 100 conflicts a minute.
+              runbook: docs/production/troubleshooting.md#a-plan-has-many-conflicts
+
+  - name: CoordqByzantineJudgeDetected
+    interval: 1m
+    input_series:
+      - { series: 'coordq_judge_misconduct_total{namespace="bad",group="default",judge="eve",kind="equivocation"}', values: 0x70 1x5 2x10 }
+      - { series: 'coordq_judge_misconduct_total{namespace="good",group="default",judge="eve",kind="equivocation"}', values: 0x70 1x16 }
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: CoordqByzantineJudgeDetected
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical, group: default }
+            exp_annotations:
+              summary: Judges of the group default were caught lying more than once in an hour.
+              runbook: docs/production/troubleshooting.md#an-agent-lies
+
+  - name: CoordqJudgeDisagreesOften
+    interval: 1m
+    input_series:
+      - { series: 'coordq_judge_votes_total{namespace="bad",group="default",judge="eve",vote="agreed"}', values: 0+59x10 }
+      - { series: 'coordq_judge_votes_total{namespace="good",group="default",judge="eve",vote="agreed"}', values: 0+61x10 }
+      - { series: 'coordq_judge_votes_total{namespace="bad",group="default",judge="eve",vote="disagreed"}', values: 0+41x10 }
+      - { series: 'coordq_judge_votes_total{namespace="good",group="default",judge="eve",vote="disagreed"}', values: 0+39x10 }
+      - { series: 'coordq_judge_votes_total{namespace="bad",group="default",judge="eve",vote="missed"}', values: 0+0x10 }
+      - { series: 'coordq_judge_votes_total{namespace="good",group="default",judge="eve",vote="missed"}', values: 0+90x10 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CoordqJudgeDisagreesOften
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: info, group: default, judge: eve }
+            exp_annotations:
+              summary: Judge eve agrees with fewer than 60 % of the decisions. It is not excluded.
+              runbook: docs/production/troubleshooting.md#a-judge-often-disagrees
+
+  - name: CoordqReadyTasksOld
+    interval: 1m
+    input_series:
+      - { series: 'coordq_oldest_ready_task_age_seconds{namespace="bad",queue="mail"}', values: 0+60x15 }
+      - { series: 'coordq_oldest_ready_task_age_seconds{namespace="good",queue="mail"}', values: 290x15 }
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: CoordqReadyTasksOld
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, queue: mail }
+            exp_annotations:
+              summary: A task of the queue mail has been ready for more than 5 minutes.
+              runbook: docs/production/troubleshooting.md#tasks-wait-too-long
+
+  - name: CoordqDeadLettersGrowing (task)
+    interval: 1m
+    input_series:
+      - { series: 'coordq_tasks_ended_total{namespace="bad",queue="mail",state="failed"}', values: 0+1x30 }
+      - { series: 'coordq_tasks_ended_total{namespace="good",queue="mail",state="failed"}', values: 0 500x30 }
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: CoordqDeadLettersGrowing
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, kind: task, queue: mail }
+            exp_annotations:
+              summary: Tasks of the queue mail keep becoming dead letters.
+              runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
+  - name: CoordqDeadLettersGrowing (message)
+    interval: 1m
+    input_series:
+      - { series: 'coordq_dead_letters{namespace="bad",kind="message"}', values: 0+1x30 }
+      - { series: 'coordq_dead_letters{namespace="good",kind="message"}', values: 0 500x30 }
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: CoordqDeadLettersGrowing
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, kind: message }
+            exp_annotations:
+              summary: Messages keep becoming dead letters.
+              runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
+  - name: CoordqNoLeader
+    interval: 1m
+    input_series:
+      - { series: 'coordq_build_info{namespace="bad",role="worker"}', values: 1x10 }
+      - { series: 'coordq_build_info{namespace="good",role="worker"}', values: 1x10 }
+      - { series: 'coordq_has_leader{namespace="bad"}', values: 1 1 stale }
+      - { series: 'coordq_has_leader{namespace="good"}', values: 1x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqNoLeader
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: No supervisor leads the fleet.
+              runbook: docs/production/troubleshooting.md#there-is-no-leader
+
+  - name: CoordqNoWorkers
+    interval: 1m
+    input_series:
+      - { series: 'coordq_workers{namespace="bad",state="running"}', values: 0x10 }
+      - { series: 'coordq_workers{namespace="good",state="running"}', values: 0x10 }
+      - { series: 'coordq_tasks{namespace="bad",queue="mail",state="ready"}', values: 1x10 }
+      - { series: 'coordq_tasks{namespace="good",queue="mail",state="ready"}', values: 0x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqNoWorkers
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: Tasks are ready, and no worker is running.
+              runbook: docs/production/troubleshooting.md#there-are-no-workers
+
+  - name: CoordqSchedulesLate
+    interval: 1m
+    input_series:
+      - { series: 'coordq_schedule_delay_seconds{namespace="bad"}', values: 0+60x10 }
+      - { series: 'coordq_schedule_delay_seconds{namespace="good"}', values: 1x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqSchedulesLate
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: A schedule has been due for more than a minute.
+              runbook: docs/production/troubleshooting.md#schedules-are-late
+
+  - name: CoordqRedisNearlyFull
+    interval: 1m
+    input_series:
+      - { series: 'coordq_redis_memory_used_bytes{namespace="bad",shard="0"}', values: 91x10 }
+      - { series: 'coordq_redis_memory_used_bytes{namespace="good",shard="0"}', values: 91x10 }
+      - { series: 'coordq_redis_memory_max_bytes{namespace="bad",shard="0"}', values: 100x10 }
+      - { series: 'coordq_redis_memory_max_bytes{namespace="good",shard="0"}', values: 0x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqRedisNearlyFull
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical, shard: "0" }
+            exp_annotations:
+              summary: Redis uses more than 90 % of its maxmemory.
+              runbook: docs/production/troubleshooting.md#redis-is-nearly-full
+
+  - name: CoordqRedisUnreachable
+    interval: 1m
+    input_series:
+      - { series: 'coordq_redis_up{namespace="bad"}', values: 1 0x10 }
+      - { series: 'coordq_redis_up{namespace="good"}', values: 1 0 1x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqRedisUnreachable
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: 1 processes cannot reach Redis.
+              runbook: docs/production/troubleshooting.md#redis-is-unreachable

@@ -1,0 +1,96 @@
+"""`coordq fleet check` passes for a working fleet, and each check can fail by itself."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordq import Agent, Client, Flow
+from coordq.testing import InProcessWorker
+from tests.fixtures.commands import Shell
+from tests.fixtures.processes import NewSupervisor, NewWorker
+from tests.waiting import wait_until
+
+PATIENT = ("--max-latency", "1m", "--timeout", "1m")
+
+
+def new_agent(name: str) -> Agent:
+    async def greet() -> None: ...
+
+    agent = Agent(name)
+    agent.task(name=f"greet-{name}")(greet)
+    return agent
+
+
+@pytest.fixture
+def fleet(client: Client) -> Iterator[Client]:
+    with InProcessWorker(client, new_agent("ann"), new_agent("bob")):
+        wait_until(lambda: len(client.agents.list()) == 2)
+        yield client
+
+
+def failures(shell: Shell, *words: str) -> dict[str, str]:
+    """The messages of the checks that failed, by name."""
+    result = shell("fleet", "check", "--json", *PATIENT, *words)
+    report = json.loads(result.stdout)
+    names = [one["check"] for one in report["checks"]]
+    assert names == ["topology", "agents", "latency", "deadlocks", "size"]
+    assert result.exit_code == (0 if report["ok"] else 1)
+    return {one["check"]: one["message"] for one in report["checks"] if not one["ok"]}
+
+
+def test_a_working_fleet_passes(fleet: Client, shell: Shell) -> None:
+    """The check leaves no consumer group behind, since it may run every minute."""
+    fleet.topology.set("mesh")
+    groups = fleet.bus.groups()
+
+    result = shell("fleet", "check", "--agents", "2", *PATIENT)
+
+    assert result.exit_code == 0
+    assert [line.split()[0] for line in result.stdout.splitlines()] == ["ok"] * 5
+    assert [one.name for one in fleet.bus.groups()] == [one.name for one in groups]
+
+
+def test_each_check_fails_alone(fleet: Client, shell: Shell) -> None:
+    """The message says what is wrong."""
+    assert failures(shell, "--agents", "3") == {"size": "2 agents online, 3 expected"}
+    assert list(failures(shell, "--max-latency", "0s")) == ["latency"]
+
+    fleet.topology.set("mesh", ["ann", "bob", "eve"])
+    assert failures(shell) == {"topology": "members that are not registered: eve"}
+
+    with InProcessWorker(fleet, new_agent("eve")):
+        wait_until(lambda: len(fleet.agents.list()) == 3)
+    assert failures(shell) == {"agents": "no answer from eve; see `coordq fleet ping`"}
+
+
+def test_an_empty_fleet_fails(shell: Shell) -> None:
+    """A deploy that started nothing must not pass."""
+    assert list(failures(shell)) == ["size"]
+
+
+def test_a_blocked_event_loop_is_a_deadlock(
+    client: Client, shell: Shell, new_worker: NewWorker, tmp_path: Path
+) -> None:
+    """Its agents do not answer either."""
+    new_worker(stall_after_s=0.5, beat_s=0.2, lease_s=60)
+    client.tasks.enqueue("rude", {"path": str(tmp_path / "never"), "seconds": 300})
+    wait_until(lambda: client.workers.list()[0].info["state"] == "stalled")
+
+    assert "is blocked" in failures(shell, "--timeout", "0.5s")["deadlocks"]
+
+
+def test_a_stuck_flow_is_a_deadlock(
+    fleet: Client, shell: Shell, new_supervisor: NewSupervisor
+) -> None:
+    """No worker knows its step, so it would wait for ever."""
+    new_supervisor(stuck_after_s=1)
+    flow = Flow("lost")
+    flow.task("unknown")
+    handle = fleet.flows.run(flow)
+    wait_until(lambda: handle.summary().stuck_reason)
+
+    assert handle.id in failures(shell)["deadlocks"]
