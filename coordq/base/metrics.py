@@ -68,91 +68,82 @@ RECORDED: Final[dict[str, Metric]] = {}
 """The metrics that processes record themselves, by name."""
 
 
-def _recorded(metric: Metric, *values: str) -> Metric:
-    """Registers a metric. Known series start at 0, or Prometheus would miss their first change."""
-    for labels in [(value,) for value in values] if metric.labels else [()]:
-        metric.numbers(labels)
-    return RECORDED.setdefault(metric.name, metric)
+def _recorded(
+    name: str, description: str, *labels: str, buckets: Sequence[float] = (), known: Labels = ()
+) -> Metric:
+    """Defines a metric. Its `known` series start at 0, or Prometheus would miss the first rise."""
+    metric = RECORDED[name] = Metric(name, description, *labels, buckets=buckets)
+    for values in [(value,) for value in known] if labels else [()]:
+        metric.numbers(values)
+    return metric
 
 
 TASK_WAIT: Final = _recorded(
-    Metric(
-        "coordq_task_wait_duration_seconds",
-        "How long tasks were ready before a worker claimed them.",
-        "queue",
-        buckets=LONG_S,
-    )
+    "coordq_task_wait_duration_seconds",
+    "How long tasks were ready before a worker claimed them.",
+    "queue",
+    buckets=LONG_S,
 )
 TASK_RUN: Final = _recorded(
-    Metric(
-        "coordq_task_run_duration_seconds",
-        "How long handlers of tasks and messages ran.",
-        "task",
-        buckets=LONG_S,
-    )
+    "coordq_task_run_duration_seconds",
+    "How long handlers of tasks and messages ran.",
+    "task",
+    buckets=LONG_S,
 )
 TASK_RUNS: Final = _recorded(
-    Metric("coordq_task_runs_total", "Runs of handlers, by how they ended.", "task", "outcome")
+    "coordq_task_runs_total", "Runs of handlers, by how they ended.", "task", "outcome"
 )
 MESSAGE_WAIT: Final = _recorded(
-    Metric(
-        "coordq_message_wait_duration_seconds",
-        "Time from the publication of a message until a listener began with it.",
-        buckets=LONG_S,
-    )
+    "coordq_message_wait_duration_seconds",
+    "Time from the publication of a message until a listener began with it.",
+    buckets=LONG_S,
 )
 PUBLISH_BLOCKED: Final = _recorded(
-    Metric("coordq_publish_blocked_seconds_total", "Time that publishers have waited for room.")
+    "coordq_publish_blocked_seconds_total", "Time that publishers have waited for room."
 )
 ROUTING_DURATION: Final = _recorded(
-    Metric("coordq_routing_duration_seconds", "How long routing decisions took.", buckets=SHORT_S)
+    "coordq_routing_duration_seconds", "How long routing decisions took.", buckets=SHORT_S
 )
 ROUTING_DECISIONS: Final = _recorded(
-    Metric("coordq_routing_decisions_total", "Routing decisions, by use of the cache.", "cache"),
-    *("hit", "miss", "bypass"),
+    "coordq_routing_decisions_total",
+    "Routing decisions, by use of the cache.",
+    "cache",
+    known=("hit", "miss", "bypass"),
 )
 PARTITION_DURATION: Final = _recorded(
-    Metric(
-        "coordq_partition_duration_seconds",
-        "How long network partitions lasted until they healed.",
-        buckets=(10, 30, 60, 300, 900, 3600),
-    )
+    "coordq_partition_duration_seconds",
+    "How long network partitions lasted until they healed.",
+    buckets=(10, 30, 60, 300, 900, 3600),
 )
 CONSENSUS_WRITES: Final = _recorded(
-    Metric("coordq_consensus_writes_total", "Writes to the consensus store.", "outcome"),
-    *("committed", "conflict", "failed"),
+    "coordq_consensus_writes_total",
+    "Writes to the consensus store.",
+    "outcome",
+    known=("committed", "conflict", "failed"),
 )
 COMMIT_DURATION: Final = _recorded(
-    Metric(
-        "coordq_consensus_commit_duration_seconds",
-        "How long committed writes to the consensus store took.",
-        buckets=SHORT_S,
-    )
+    "coordq_consensus_commit_duration_seconds",
+    "How long committed writes to the consensus store took.",
+    buckets=SHORT_S,
 )
 PLAN_CONVERGENCE: Final = _recorded(
-    Metric(
-        "coordq_plan_convergence_duration_seconds",
-        "Time from an edit of a shared plan until another replica had it.",
-        buckets=LONG_S,
-    )
+    "coordq_plan_convergence_duration_seconds",
+    "Time from an edit of a shared plan until another replica had it.",
+    buckets=LONG_S,
 )
 PLAN_DELTA_BYTES: Final = _recorded(
-    Metric("coordq_plan_delta_bytes_total", "Size of the deltas that replicas of plans have sent.")
+    "coordq_plan_delta_bytes_total", "Size of the deltas that replicas of plans have sent."
 )
 PLAN_STATE_BYTES: Final = _recorded(
-    Metric(
-        "coordq_plan_full_state_bytes_total",
-        "What replicas would have sent if each delta had been the whole plan.",
-    )
+    "coordq_plan_full_state_bytes_total",
+    "What replicas would have sent if each delta had been the whole plan.",
 )
 MEMORY_SEARCH: Final = _recorded(
-    Metric(
-        "coordq_memory_search_duration_seconds",
-        "How long searches of the memory took in each tier.",
-        "tier",
-        buckets=SHORT_S,
-    ),
-    *("hot", "warm", "cold"),
+    "coordq_memory_search_duration_seconds",
+    "How long searches of the memory took in each tier.",
+    "tier",
+    buckets=SHORT_S,
+    known=("hot", "warm", "cold"),
 )
 
 

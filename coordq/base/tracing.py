@@ -43,12 +43,12 @@ def start_from_environment(*, own_process: bool = False) -> None:
 
 
 def sending(operation: str, destination: object) -> AbstractContextManager[NoteResult]:
-    """The span in which tasks or messages are made and sent. It takes a list of them, or of ids."""
+    """The span in which tasks or messages are sent. It yields a function to note a list of them."""
     return _NO_SPAN if tracer is None else tracer.sending(operation, destination)
 
 
 def routing() -> AbstractContextManager[NoteResult]:
-    """The span of a routing decision. It takes the decision."""
+    """The span of a routing decision. It yields a function to note the decision."""
     return _NO_SPAN if tracer is None else tracer.routing()
 
 
@@ -63,8 +63,7 @@ def current_context() -> Mapping[str, str]:
 def context_of(claim: Any) -> Mapping[str, str]:
     """The W3C trace context that a task or message came with, if it is valid."""
     message = getattr(claim, "message", None)
-    headers = getattr(claim.spec, "headers", None) if message is None else None
-    headers = headers or {"traceparent": getattr(message, "trace", "")}
-    if not TRACEPARENT.match(headers.get("traceparent", "")):
+    headers = {"traceparent": message.trace} if message else getattr(claim.spec, "headers", None)
+    if not headers or not TRACEPARENT.match(headers.get("traceparent", "")):
         return _NO_CONTEXT
     return {name: headers[name] for name in ("traceparent", "tracestate") if name in headers}

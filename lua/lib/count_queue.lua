@@ -10,7 +10,7 @@ local function queue_token(queue)
   local values = redis.call('HMGET', KEYS[1] .. 'queue:' .. queue, 'ready', 'scheduled', 'running', 'bytes',
     'enqueued', 'started', 'succeeded', 'failed', 'cancelled', 'retried', 'reclaimed', 'parked', 'invited')
   for i = 1, 13 do values[i] = values[i] or '0' end
-  return table.concat(values, ' '), values
+  return table.concat(values, ' ')
 end
 
 local function load_records(ids)

@@ -25,8 +25,9 @@ from coordq.coordination.consensus.model import (
 from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, Call, chunks
+from coordq.engine.call import Call, chunks
 from coordq.engine.redis_errors import wrong_store
+from coordq.engine.scan import scan_pairs
 from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.supervisor.election_mode import StoreBinding, get_binding
@@ -172,14 +173,8 @@ class FleetStore:
         return True
 
     async def _copied_overrides(self) -> dict[str, str]:
-        key, cursor = keys.agent_overrides(self._root), b"0"
-        found: dict[str, str] = {}
-        while True:
-            cursor, flat = await self._engine.execute(0, "HSCAN", key, cursor, "COUNT", PAGE)
-            texts = [text.decode(errors="replace") for text in flat]
-            found.update(zip(texts[::2], texts[1::2], strict=True))
-            if not int(cursor):
-                return found
+        stored = await scan_pairs(self._engine, 0, "HSCAN", keys.agent_overrides(self._root))
+        return {name: text.decode(errors="replace") for name, text in stored.items()}
 
     @property
     def _root(self) -> str:

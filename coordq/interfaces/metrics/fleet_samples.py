@@ -120,7 +120,7 @@ class FleetReader:
             # By name, since the order of the index changes with each message.
             names = await scan_pairs(self._engine, shard, "ZSCAN", bus_keys.channels(root))
             for some in chunks(sorted(names), PAGE):
-                found = await self._engine.run(list_channels(shard, " ".join(some)))
+                found = await self._engine.run(list_channels(shard, *some))
                 channels |= {channel.name: channel for channel in found}
         for name, channel in channels.items():
             yield defined.PUBLISHED, (name,), channel.published

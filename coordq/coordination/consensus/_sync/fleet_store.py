@@ -23,7 +23,8 @@ from coordq.coordination.consensus.model import (
 )
 from coordq.coordination.consensus.prefixed_store import RegisterScope
 from coordq.engine import keys
-from coordq.engine.call import PAGE, Call, chunks
+from coordq.engine._sync.scan import scan_pairs
+from coordq.engine.call import Call, chunks
 from coordq.engine.redis_errors import wrong_store
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
@@ -171,14 +172,8 @@ class FleetStore:
         return True
 
     def _copied_overrides(self) -> dict[str, str]:
-        key, cursor = keys.agent_overrides(self._root), b"0"
-        found: dict[str, str] = {}
-        while True:
-            cursor, flat = self._engine.execute(0, "HSCAN", key, cursor, "COUNT", PAGE)
-            texts = [text.decode(errors="replace") for text in flat]
-            found.update(zip(texts[::2], texts[1::2], strict=True))
-            if not int(cursor):
-                return found
+        stored = scan_pairs(self._engine, 0, "HSCAN", keys.agent_overrides(self._root))
+        return {name: text.decode(errors="replace") for name, text in stored.items()}
 
     @property
     def _root(self) -> str:

@@ -91,14 +91,14 @@ class GroupView(JSONFields):
 
 
 def list_channels(
-    shard: int, name: str = "", *, offset: int = 0, limit: int = 500
+    shard: int, *names: str, offset: int = 0, limit: int = 500
 ) -> Call[list[ChannelView]]:
-    """List a page of channels, the last used ones first; or those in `name`, between spaces."""
+    """List a page of channels, the last used ones first; or only those with these names."""
 
     def read(reply: Any) -> list[ChannelView]:
         return [_read_channel(shard, row) for row in reply]
 
-    return Call("bus/list_channels", shard, (name, offset, limit), read)
+    return Call("bus/list_channels", shard, (" ".join(names), offset, limit), read)
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
