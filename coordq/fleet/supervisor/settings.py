@@ -54,7 +54,7 @@ class SupervisorSettings:
     gossip_seeds: str = ""
     """Members to join, as `a:7946,b:7946`, besides those in Redis. Empty for COORDQ_GOSSIP."""
     health_port: int | None = None
-    """Serve /healthz and /readyz on this port; 0 for any free port, None for no server."""
+    """Serve /healthz, /readyz and /metrics on this port; 0 for any free one, None for no server."""
     health_host: str = "127.0.0.1"
     log_format: Literal["text", "json"] = "text"
     log_level: str = "info"

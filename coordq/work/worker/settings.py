@@ -71,7 +71,7 @@ class WorkerSettings:
     gossip_seeds: str = ""
     """Members to join, as `a:7946,b:7946`, besides those in Redis. Empty for COORDQ_GOSSIP."""
     health_port: int | None = None
-    """Serve /healthz and /readyz on this port; 0 for any free port, None for no server."""
+    """Serve /healthz, /readyz and /metrics on this port; 0 for any free one, None for no server."""
     health_host: str = "127.0.0.1"
     stall_after_s: float = 10.0
     """A child whose event loop has been blocked for so long is stalled."""

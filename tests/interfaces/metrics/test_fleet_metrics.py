@@ -87,7 +87,7 @@ def test_a_full_channel_shows_blocked_publishers(client: Client) -> None:
         client.bus.publish_many([("orders.new", 1), ("orders.new", 2)])
         assert scrape_fleet(client)("coordq_channel_blocked") == 0
         with pytest.raises(coordq.errors.ChannelFull):
-            client.bus.publish("orders.new", 3, timeout=0.01)
+            client.bus.publish("orders.new", 3, timeout=1)
         key = f"{keys.root(client.namespace, 0)}bus:ch:orders.new"
         waited_ms = int(client.engine.execute(0, "HGET", key, "wn"))
         client.engine.execute(0, "HSET", key, "wn", waited_ms + 60_000)  # as if it still waited
@@ -96,7 +96,7 @@ def test_a_full_channel_shows_blocked_publishers(client: Client) -> None:
 
     assert found("coordq_channel_blocked", channel="orders.new") == 1
     assert found("coordq_messages_pending") == found("coordq_messages_published_total") == 2
-    assert found("coordq_publish_blocked_seconds_total") >= before
+    assert found("coordq_publish_blocked_seconds_total") > before
 
 
 def test_the_collector_has_routing_plans_and_memory(client: Client) -> None:
@@ -153,6 +153,7 @@ def test_damaged_data_loses_only_its_own_metrics(client: Client) -> None:
     found = scrape_fleet(client)
 
     assert found("coordq_collector_success", collector="counters") == 0
+    assert len(found.label_values("coordq_collector_success", "collector")) == 10
     assert (found("coordq_redis_up"), found("coordq_tasks")) == (1, 1)
 
 

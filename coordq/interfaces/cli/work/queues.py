@@ -59,9 +59,9 @@ def queue_resume(cli: GlobalOptions, *, name: str) -> None:
 
 @queue_command.command("set")
 @click.argument("name")
-@option("--max-backlog N", "Producers wait at N waiting tasks. 0: no limit.", type=AMOUNT)
+@option("--max-backlog N", "Producers wait at a backlog of N tasks. 0: no limit.", type=AMOUNT)
 @option("--resume-at N", "Producers continue at N. Default: 80 % of --max-backlog.", type=AMOUNT)
-@option("--max-bytes", "Limit for the arguments of waiting tasks. 0: no limit.", type=SIZE)
+@option("--max-bytes", "Limit for the arguments of the backlog. 0: no limit.", type=SIZE)
 @option("--strict-priority/--aged", "With --aged, waiting raises priority.", default=None)
 @option("--fair/--in-order", "Tenants take turns by weight, or tasks run by age.", default=None)
 def queue_set(cli: GlobalOptions, *, name: str, **settings: Any) -> None:

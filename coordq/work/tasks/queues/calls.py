@@ -32,9 +32,9 @@ class Queue(JSONFields):
     fair: bool
     """Whether tenants take turns; otherwise the oldest task of a priority starts first."""
     max_backlog: int
-    """With so many waiting tasks, producers wait or are refused. 0: no limit."""
+    """With so many ready and scheduled tasks, producers wait or are refused. 0: no limit."""
     resume_at: int
-    """With so few waiting tasks, waiting producers continue."""
+    """With so few of them, waiting producers continue."""
     max_bytes: int
     """0: no limit."""
     ready: int
@@ -178,7 +178,7 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
 
 
 def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, bool]]:
-    """Cancel waiting tasks of a queue. The reply is how many, and whether to call again."""
+    """Cancel ready and scheduled tasks. The reply is how many, and whether to call again."""
     check_name("queue", name)
     return Call(
         "tasks/purge_queue", shard, (name, limit), lambda reply: (int(reply[0]), reply[1] == 1)
@@ -186,9 +186,9 @@ def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, b
 
 
 def get_queues(shard: int, names: Sequence[str]) -> Call[list[tuple[str, list[bytes] | None, int]]]:
-    """Read the first of up to 100 queues: for each the arguments of `read_queue`.
+    """Read up to 100 queues: for each the arguments of `read_queue`.
 
-    A queue that the shard does not know has None for its fields.
+    The reply ends early if they are large. The fields of a queue that the shard lacks are None.
     """
 
     def read(reply: Any) -> list[tuple[str, list[bytes] | None, int]]:

@@ -39,7 +39,7 @@ async def queue_names(engine: AsyncEngine) -> list[str]:
 
 
 async def read_queues(engine: AsyncEngine, names: Iterable[str] | None = None) -> list[Queue]:
-    """Reads all queues, or those of `names` that exist, by name. A damaged one is left out."""
+    """Reads all queues, or those of `names` that exist, sorted. A damaged one is left out."""
     wanted = await queue_names(engine) if names is None else sorted(names)
     parts: dict[str, list[Queue]] = {name: [] for name in wanted}
     for part in read_each("queue", calls.read_queue, await _read_rows(engine, wanted)):
@@ -66,7 +66,7 @@ async def _read_rows(engine: AsyncEngine, names: list[str]) -> list[tuple[str, l
 
 
 async def read_workers(engine: AsyncEngine) -> list[WorkerView]:
-    """Reads the live workers by name, from shard 0, where each of them reports."""
+    """Reads the live workers, sorted by name, from shard 0, where each of them reports."""
     root = keys.root(engine.namespace, 0)
     beats = await scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(await engine.execute(0, "TIME")) if beats else 0

@@ -28,7 +28,7 @@ def test_a_subscriber_gets_the_progress_of_a_task(client: Client, pattern: str) 
         body = next(one.message.body for one in deliveries if one.message.topic == "task.progress")
 
     assert (body["id"], body["name"], body["queue"]) == (task_id, "index", "default")
-    assert body["progress"] == client.tasks.progress(task_id) | body["progress"]
+    assert body["progress"] == client.tasks.progress(task_id)
     assert (body["progress"]["done"], body["progress"]["message"]) == (3, "line one\nline two")
 
 

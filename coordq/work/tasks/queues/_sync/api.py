@@ -14,6 +14,7 @@ from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_q
 from coordq.work.tasks.queues.calls import Queue
 
 NAMED_MAX: Final = 20
+"""How many queues an error message lists."""
 
 
 class QueuesAPI(APIBase):
@@ -61,9 +62,9 @@ class QueuesAPI(APIBase):
     ) -> Queue:
         """Changes the settings of a queue. None leaves one as it is, 0 removes a limit.
 
-        max_backlog: at this number of waiting tasks, producers wait or are refused.
+        max_backlog: at this number of ready and scheduled tasks, producers wait or are refused.
         resume_at: at this number, waiting producers go on. Default: 80 % of `max_backlog`.
-        max_bytes: limit of the waiting tasks' size, as `max_backlog`.
+        max_bytes: limit of these tasks' size, as `max_backlog`.
         strict_priority: urgent tasks always go first; else less urgent ones age and get their turn.
         fair: tenants take turns; else tasks start in the order of their age.
 

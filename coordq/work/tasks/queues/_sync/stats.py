@@ -38,7 +38,7 @@ def queue_names(engine: Engine) -> list[str]:
 
 
 def read_queues(engine: Engine, names: Iterable[str] | None = None) -> list[Queue]:
-    """Reads all queues, or those of `names` that exist, by name. A damaged one is left out."""
+    """Reads all queues, or those of `names` that exist, sorted. A damaged one is left out."""
     wanted = queue_names(engine) if names is None else sorted(names)
     parts: dict[str, list[Queue]] = {name: [] for name in wanted}
     for part in read_each("queue", calls.read_queue, _read_rows(engine, wanted)):
@@ -65,7 +65,7 @@ def _read_rows(engine: Engine, names: list[str]) -> list[tuple[str, list[bytes],
 
 
 def read_workers(engine: Engine) -> list[WorkerView]:
-    """Reads the live workers by name, from shard 0, where each of them reports."""
+    """Reads the live workers, sorted by name, from shard 0, where each of them reports."""
     root = keys.root(engine.namespace, 0)
     beats = scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(engine.execute(0, "TIME")) if beats else 0
