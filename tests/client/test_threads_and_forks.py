@@ -108,11 +108,10 @@ def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> Non
 FORK_DURING_FIRST_CLIENT = """
 import os, signal, sys, threading
 from coordq import connect
-from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.redis_url import parse
 from coordq.work.worker.executor.context_clients import ContextClients
 
-clients = ContextClients(AsyncEngine(parse(sys.argv[1]), redis_timeout_s=10, name="worker"))
+clients = ContextClients(parse(sys.argv[1]), 1)
 make = {"connect": lambda: connect(sys.argv[1]), "ctx.client": lambda: clients.get(False)}
 importing, forking = threading.Event(), threading.Event()
 

@@ -21,4 +21,4 @@ def test_their_folder_can_be_given_by_its_name(monkeypatch: pytest.MonkeyPatch) 
     """`coordq worker workers` loads all files, although the folder is a package."""
     monkeypatch.chdir(builtin_workers().parent)
 
-    assert {agent.name for agent in load(["workers"]).agents} >= {"echo", "shell"}
+    assert {agent.name for agent in load(["workers"])} >= {"echo", "shell"}

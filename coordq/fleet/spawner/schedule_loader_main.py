@@ -34,7 +34,7 @@ def _main(parent_pid: str, *targets: str) -> int:
     exit_deadline.set_on_parent_exit(int(parent_pid), 1.0)
     url, namespace = get_setting("URL"), get_setting("NAMESPACE")  # before imports can change them
     try:
-        agents = load(targets).agents
+        agents = load(targets)
         tasks: list[dict[str, object]] = [
             {"name": one.name, "tasks": list(one.handlers)} for one in agents
         ]

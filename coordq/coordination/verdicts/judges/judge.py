@@ -268,7 +268,7 @@ class JudgeSettings:
 
 def run_judges(settings: JudgeSettings, key_files: Sequence[Path]) -> int:
     """Runs a judge for each key until a signal comes; returns the exit code."""
-    return run_main(_run_until_signal(settings, key_files, load(settings.targets).agents))
+    return run_main(_run_until_signal(settings, key_files, load(settings.targets)))
 
 
 async def _run_until_signal(

@@ -171,7 +171,7 @@ class ChildMain:
         self._slots = Slots(self._claim_table, settings.concurrency, times=times)
         blocking_waits.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
-        self._clients = ContextClients(engine, settings.consensus)
+        self._clients = ContextClients(engine.address, engine.shards, settings.consensus)
         agents = [*self._agents, builtin()]
         self._executor = Executor(
             agents,
@@ -526,7 +526,7 @@ def _load_agents(settings: WorkerSettings) -> list[Agent]:
     """Import the application, and warn if it chooses a Redis then, as with `load_dotenv()`."""
     working_directory.at_import = str(Path.cwd())
     before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
-    agents = load(settings.targets).agents
+    agents = load(settings.targets)
     for name, value in before.items():
         if get_setting(name) != value:
             _log.warning(

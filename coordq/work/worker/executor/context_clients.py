@@ -7,17 +7,19 @@ from typing import Any, Final
 import coordq
 from coordq.base import features
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.redis_url import RedisURL
 
 REDIS_TIMEOUT_S: Final = 10.0
 """After so long without Redis a handler gets an error; the worker itself waits for ever."""
 
 
 class ContextClients:
-    """Makes clients for the worker's namespace, with the address that its engine uses."""
+    """Makes clients for the worker's namespace, with the address and shards of its engine."""
 
-    def __init__(self, engine: AsyncEngine, consensus: str | None = None) -> None:
+    def __init__(self, address: RedisURL, shards: int, consensus: str | None = None) -> None:
         self._consensus = consensus
-        self._engine = engine
+        self._address = address
+        self._shards = shards
         self._async: coordq.AsyncClient | None = None
         self._sync: coordq.Client | None = None
 
@@ -30,11 +32,10 @@ class ContextClients:
 
     def _get_async(self) -> coordq.AsyncClient:
         if self._async is None:
-            known = self._engine
             engine = AsyncEngine(
-                known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
+                self._address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
             )
-            engine.shards = known.shards  # as agreed on when the worker connected
+            engine.shards = self._shards  # as agreed on when the worker connected
             self._async = coordq.AsyncClient(engine, consensus=self._consensus)
         return self._async
 
@@ -42,9 +43,8 @@ class ContextClients:
         if self._sync is None:
             from coordq.engine.sync_engine import Engine
 
-            known = self._engine
-            engine = Engine(known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
-            engine.shards = known.shards
+            engine = Engine(self._address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
+            engine.shards = self._shards
             self._sync = coordq.Client(engine, consensus=self._consensus)
         return self._sync
 

@@ -11,12 +11,12 @@ import socket
 import sys
 import threading
 from collections.abc import Sequence
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import blocking_waits, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.terminal import traceback_lines, write_lines
+from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
 from coordq.work.handlers.wait_state import SavedState
 from coordq.work.process import exit_deadline, logs
@@ -33,7 +33,6 @@ from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from coordq.engine.async_engine import AsyncEngine
     from coordq.work.handlers.handler import Handler
     from coordq.work.tasks.progress import Progress
 
@@ -70,13 +69,10 @@ def _read_job(sock: socket.socket) -> dict[str, Any]:
 
 def _die_with_worker(sock: socket.socket) -> None:
     """Wait until the worker closes the socket, then kill this process and all that it started."""
-    while True:
-        try:
-            if sock.recv(1):
-                continue
-        except OSError:
+    with contextlib.suppress(OSError):
+        while sock.recv(1):
             pass
-        os.killpg(0, signal.SIGKILL)
+    os.killpg(0, signal.SIGKILL)
 
 
 async def _run(
@@ -85,31 +81,21 @@ async def _run(
     claim = _claim(job)
     blocking_waits.served_namespaces.add(job["namespace"])
     blocking_waits.wait_observer.set(lambda _, change, queue: pipe.send("wait", change, queue))
-    clients: list[ContextClients] = []
-    facts = _engine_facts(job)  # before the handler can change the environment or the folder
-
-    def provide(asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
-        if not clients:
-            clients.append(ContextClients(facts, job["consensus"]))
-        return clients[0].get(asynchronous)
-
-    def engine() -> AsyncEngine:
-        found: AsyncEngine = provide(True).engine  # noqa: FBT003 - as above
-        return found
-
+    # now, before the handler can change the environment or the folder
+    address = parse(job["url"], namespace=job["namespace"])
+    clients = ContextClients(address, job["shards"], job["consensus"])
     executor = Executor(
         {handler.name: handler},
         reporter=pipe,
-        provider=provide,
+        provider=clients.get,
         threads=threads,
         result_max=job["result_max"],
-        engine=engine,
+        engine=lambda: clients.get(True).engine,
     )
     await executor.boot()
     outcome = await executor.run(claim)
     await executor.close()
-    for made in clients:
-        await made.close()
+    await clients.close()
     if changes := metrics.changes({}):
         pipe.send("metrics", changes)
     return outcome
@@ -124,7 +110,7 @@ def _claim(job: dict[str, Any]) -> Claim:
 
 def _load(targets: Sequence[str], name: str) -> Handler:
     """The task's handler, to be run in this process. Raises InvalidInput (invalid-agent)."""
-    for agent in load(targets).agents:
+    for agent in load(targets):
         if name in agent.handlers:
             handler = agent.handlers[name]
             handler.isolation = "none"
@@ -132,14 +118,6 @@ def _load(targets: Sequence[str], name: str) -> Handler:
     raise InvalidInput(
         f"a fresh process found no task {name!r} in {', '.join(targets)}.", code="invalid-agent"
     )
-
-
-def _engine_facts(job: dict[str, Any]) -> Any:
-    """The part of the worker's engine that `ContextClients` reads."""
-    from coordq.engine.redis_url import parse
-
-    address = parse(job["url"], namespace=job["namespace"])
-    return SimpleNamespace(address=address, shards=job["shards"])
 
 
 def _outcome_message(outcome: TaskOutcome) -> tuple[Any, ...]:

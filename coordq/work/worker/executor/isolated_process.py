@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 FRAME_MAX: Final = 256 * 1024 * 1024
 EXIT_S: Final = 2.0
 """How long the process may take to exit after it has sent the outcome."""
-THREADS: Final = 4
 LENGTH: Final = struct.Struct(">I")
 _ROOT: Final = str(Path(__file__).resolve().parents[4])
 # Finds coordq where the worker found it, also in a checkout that is not installed.

@@ -12,14 +12,13 @@ leaves nothing behind: no module, no agent, no entry on `sys.path`.
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import os
 import re
 import sys
 import traceback
 from collections.abc import Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, spec_from_file_location
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
 
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
-"""Limits of files that `watched` returns and folders that it reads: a target may be `/`."""
+"""Limits of files that `source_files` returns and folders that it reads: a target may be `/`."""
 APP: Final = "_coordq_app_"
 """The prefix of the names of private packages; a digest of the folder's path follows."""
 
@@ -48,14 +47,6 @@ _IMPORTED_LATER: Final = ("cronsim", "pydantic", "redis", "tenacity")
 """Libraries that a worker imports only when it needs them, and so after the application."""
 _PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
 _RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
-
-
-@dataclass(frozen=True, slots=True)
-class Loaded:
-    """The agents of the targets, in order and each once, and the files to watch."""
-
-    agents: list[Agent]
-    files: list[Path]
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +83,8 @@ class _Target:
         return [*self.path.glob("__init__.py"), *alone]
 
 
-def load(targets: Sequence[str]) -> Loaded:
-    """Import every target and collect its agents.
+def load(targets: Sequence[str]) -> list[Agent]:
+    """Import every target and return its agents, in order and each once.
 
     A target is a file (`app/crawl.py`), a folder (`./app`: each `.py` in it, except tests and
     names that start with `_`), a module (`app.crawl`), or any of the first and third with an
@@ -111,12 +102,11 @@ def load(targets: Sequence[str]) -> Loaded:
     parsed = [_parse(text) for text in targets]
     try:
         _extend_path(parsed)
-        agents = _distinct([agent for target in parsed for agent in _agents_of(target)])
+        return _distinct([agent for target in parsed for agent in _agents_of(target)])
     except BaseException:
         _forget(modules, parsed)
         sys.path[:] = path
         raise
-    return Loaded(agents, source_files(targets))
 
 
 def source_files(targets: Sequence[str]) -> list[Path]:
@@ -127,13 +117,7 @@ def source_files(targets: Sequence[str]) -> list[Path]:
     exist add nothing.
     """
     files: dict[Path, None] = {}
-    for text in targets:
-        try:
-            target = _parse(text)
-        except InvalidInput as error:
-            if not is_error(error, "invalid-agent"):
-                raise
-            continue
+    for target in _parse_valid(targets):
         for file in _sources(target):
             files.setdefault(file)
             if len(files) >= WATCHED_MAX:
@@ -143,11 +127,8 @@ def source_files(targets: Sequence[str]) -> list[Path]:
 
 def application_folders(targets: Sequence[str]) -> list[str]:
     """The folders of the applications around the targets, from which those may import."""
-    roots = []
-    for text in targets:
-        with suppress_errors("invalid-agent"):
-            roots.append(_parse(text).root)
-    return [str(root) for root in dict.fromkeys(roots) if root]
+    roots = dict.fromkeys(target.root for target in _parse_valid(targets))
+    return [str(root) for root in roots if root]
 
 
 def builtin_workers() -> Path:
@@ -183,6 +164,12 @@ def _parse(text: str) -> _Target:
     elif not all(part.isidentifier() for part in attribute.split(".")):
         raise _refusal(text, f"{attribute!r} cannot be the name of an object")
     return _parse_place(text, place, attribute)
+
+
+def _parse_valid(texts: Sequence[str]) -> Iterator[_Target]:
+    for text in texts:
+        with suppress_errors("invalid-agent"):
+            yield _parse(text)
 
 
 def _parse_place(text: str, place: str, attribute: str) -> _Target:
@@ -511,7 +498,7 @@ def _folder_of(name: str) -> Path | None:
 
 def _has_relative_imports(folder: Path) -> bool:
     for file in folder.glob("*.py"):
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             if _RELATIVE_IMPORT.search(file.read_bytes()):
                 return True
     return False

@@ -77,7 +77,7 @@ def test_isolated_process_reports_its_cost(tmp_path: Path) -> None:
     """Budgets hold for isolated handlers, too."""
     file = tmp_path / "apart.py"
     file.write_text(textwrap.dedent(APART))
-    (agent,) = load([str(file)]).agents
+    (agent,) = load([str(file)])
 
     done = outcome_of(agent, claim_of("costly"))
 

@@ -28,7 +28,7 @@ FILES = {
 LOAD = """
 import sys
 from coordq.work.worker.executor.loader import load
-print(load(sys.argv[1:]).agents[0].handlers["go"].fn.__module__)
+print(load(sys.argv[1:])[0].handlers["go"].fn.__module__)
 """
 
 

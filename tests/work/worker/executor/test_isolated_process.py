@@ -131,7 +131,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def agent(target: Path) -> Agent:
     """The first agent of that file."""
-    return load([str(target)]).agents[0]
+    return load([str(target)])[0]
 
 
 def alive(pid: int) -> bool:
@@ -164,7 +164,7 @@ def test_arguments_context_progress_and_logs_cross_the_process_boundary(agent: A
 
 def test_dependencies_and_middleware_run_in_the_isolated_process(target: Path) -> None:
     """That is where the handler needs them."""
-    apart, loud = load([str(target)]).agents
+    apart, loud = load([str(target)])
     reporter = RecordingReporter()
 
     assert outcome_of(apart, claim_of("quick")).body == b'"connection"'
@@ -259,7 +259,7 @@ def test_isolated_process_dies_with_its_worker(target: Path, tmp_path: Path) -> 
     program = f"""if True:
         from coordq.work.worker.executor.loader import load
         from tests.claims import claim_of, outcome_of
-        agent = load([{str(target)!r}]).agents[0]
+        agent = load([{str(target)!r}])[0]
         outcome_of(agent, claim_of("hangs", path={str(tmp_path / "pids")!r}))
     """
     worker = subprocess.Popen([sys.executable, "-c", program])

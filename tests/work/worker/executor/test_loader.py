@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from coordq import Agent
 from coordq.errors import CoordqError
 from coordq.work.worker.executor import loader
-from coordq.work.worker.executor.loader import APP, Loaded, builtin_workers, load, source_files
+from coordq.work.worker.executor.loader import APP, builtin_workers, load, source_files
 from tests.raising import raises_code
 
 ECHO = """
@@ -45,8 +46,8 @@ def agent_file(file: Path, *, agent: str = "echo", task: str = "echo") -> Path:
     return write(file, ECHO.format(agent=agent, task=task))
 
 
-def names(loaded: Loaded) -> list[str]:
-    return [agent.name for agent in loaded.agents]
+def names(loaded: list[Agent]) -> list[str]:
+    return [agent.name for agent in loaded]
 
 
 def private_modules() -> set[str]:
@@ -60,7 +61,7 @@ def test_target_may_be_a_file(folder: Path) -> None:
     loaded = load([str(file)])
 
     assert names(loaded) == ["echo"]
-    assert loaded.files == [file]
+    assert source_files([str(file)]) == [file]
 
 
 def test_target_may_be_a_folder(folder: Path) -> None:
@@ -90,7 +91,7 @@ def test_target_may_be_a_module(folder: Path, monkeypatch: pytest.MonkeyPatch) -
     loaded = load(["loadable_pkg.crawl"])
 
     assert names(loaded) == ["crawler"]
-    assert sys.modules["loadable_pkg.crawl"].agent is loaded.agents[0]
+    assert sys.modules["loadable_pkg.crawl"].agent is loaded[0]
 
 
 def test_target_may_be_an_object_of_a_module(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,14 +174,14 @@ def test_agent_that_two_files_import_is_loaded_once(folder: Path) -> None:
     loaded = load([str(folder)])
 
     assert names(loaded) == ["one"]
-    assert set(loaded.agents[0].handlers) == {"a", "b"}
+    assert set(loaded[0].handlers) == {"a", "b"}
 
 
 def test_loading_twice_returns_the_same_agents(folder: Path) -> None:
     """An import does the same."""
     file = agent_file(folder / "echo.py")
 
-    assert load([str(file)]).agents[0] is load([str(folder)]).agents[0]
+    assert load([str(file)])[0] is load([str(folder)])[0]
 
 
 @pytest.mark.integration
@@ -314,12 +315,12 @@ def test_each_handler_knows_the_file_that_defines_it(
     agent_file(folder / "inner" / "loadable_two.py", agent="two", task="two")
     monkeypatch.chdir(folder / "inner")
 
-    agents = load(["..", "loadable_two"]).agents
+    agents = load(["..", "loadable_two"])
     sources = {one.name: h.source for one in agents[:2] for h in one.handlers.values()}
 
     assert sources == {"init": str(folder / "__init__.py"), "echo": str(file)}
     assert agents[-1].handlers["two"].source == "loadable_two"
-    assert load([sources["init"]]).agents == agents[:1]
+    assert load([sources["init"]]) == agents[:1]
 
 
 def test_folder_without_agents_is_refused(folder: Path) -> None:
