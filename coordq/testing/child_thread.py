@@ -34,7 +34,7 @@ class ChildThread(ChildProcess):
         child._exit_code = Future()
         ours, theirs = socket.socketpair()
         child._ipc = await IPCConnection.open(ours)
-        table = SharedClaimTable.attach(os.dup(child.claim_table.fd))
+        table = SharedClaimTable(os.dup(child.claim_table.fd))
 
         def run() -> None:
             code = 1

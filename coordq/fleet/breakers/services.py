@@ -12,12 +12,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments
 from coordq.fleet.breakers.api import AsyncBreakersAPI
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.executor.outcomes import read_error
 from coordq.work.worker.executor.task_runner import TaskExecutorProtocol
 
 BLAMELESS: Final = (
@@ -95,5 +95,5 @@ def counts_as_failure(outcome: TaskOutcome | None) -> bool | None:
         return False
     if outcome.kind not in {"failed", "retry"}:
         return None
-    reason = read_error(outcome.body).get("reason", "").partition(":")[0]
+    reason = read_json(outcome.body).get("reason", "").partition(":")[0]
     return None if reason in BLAMELESS else True

@@ -8,6 +8,7 @@ parent knows the agents, so it can tell which row is whose.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from operator import add
 from typing import Final
 
@@ -26,23 +27,21 @@ AgentSums = dict[str, list[int]]
 """Agent -> its counters, in the order of FIELDS."""
 
 
+@dataclass(slots=True)
 class AgentCounters:
     """The counters of one agent in one child. Plain numbers, because every task updates them."""
 
-    __slots__ = ("failed", "row", "running", "succeeded", "worked_s")
-
-    def __init__(self, row: int) -> None:
-        self.row = row
-        self.succeeded = 0
-        self.failed = 0
-        self.worked_s = 0.0
-        self.running = 0
+    row: int
+    succeeded: int = 0
+    failed: int = 0
+    worked_s: float = 0.0
+    running: int = 0
 
 
 class AgentCounterTable(dict[str, AgentCounters]):
     """Task name -> counters of its agent. agents: name and task names of each, as loaded."""
 
-    def __init__(self, agents: Sequence[tuple[str, Iterable[str]]] = ()) -> None:
+    def __init__(self, agents: Sequence[tuple[str, Iterable[str]]]) -> None:
         super().__init__()
         self._by_row = {
             row: AgentCounters(row) for row in agents_by_row([name for name, _ in agents])
@@ -76,32 +75,22 @@ def agents_by_row(agents: Sequence[str]) -> dict[int, str]:
 
 
 def read(
-    claim_table: SharedClaimTable, agents: Sequence[str], *, exited: bool = False
+    claim_table: SharedClaimTable,
+    agents: Sequence[str],
+    *,
+    exited: bool = False,
+    plus: AgentSums | None = None,
 ) -> AgentSums:
-    """The counters in a child's claim table. agents: as the child has loaded them.
+    """The counters in a child's claim table, added to `plus`. agents: as it has loaded them.
 
     Agents of the same name are counted together. A child that has exited runs nothing.
     """
-    sums: AgentSums = {}
+    sums = dict(plus or {})
     for row, name in agents_by_row(agents).items():
         counts = claim_table.agent_row(row)
         if exited:
             counts[FIELDS.index("running")] = 0
-        add_to(sums, name, counts)
-    return sums
-
-
-def add_to(sums: AgentSums, name: str, counts: Sequence[int]) -> None:
-    """Add counters to those of an agent."""
-    before = sums.get(name)
-    sums[name] = list(counts) if before is None else list(map(add, before, counts))
-
-
-def added(left: AgentSums, right: AgentSums) -> AgentSums:
-    """The sums of both."""
-    sums = dict(left)
-    for name, counts in right.items():
-        add_to(sums, name, counts)
+        sums[name] = list(map(add, sums[name], counts)) if name in sums else counts
     return sums
 
 

@@ -20,6 +20,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
+from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.work.process.redis_outages import call_until_answered
@@ -27,7 +28,7 @@ from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker import agent_counters
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
 from coordq.work.worker.ipc import Message
-from coordq.work.worker.settings import CLAIMANTS, WorkerSettings
+from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import (
     BUCKETS,
     SPARE_ROWS,
@@ -73,8 +74,7 @@ class ChildPoolTotals:
         self.waits = list(map(add, self.waits, claim_table.histogram(Histogram.WAITS)))
         self.runs = list(map(add, self.runs, claim_table.histogram(Histogram.RUNS)))
         agents = [agent["name"] for agent in child.agents]
-        counters = agent_counters.read(claim_table, agents, exited=exited)
-        self.by_agent = agent_counters.added(self.by_agent, counters)
+        self.by_agent = agent_counters.read(claim_table, agents, exited=exited, plus=self.by_agent)
 
 
 class ChildPool:
@@ -191,8 +191,7 @@ class ChildPool:
         if self.closing:
             self._on_change()  # before the release, which waits for Redis without a limit
         if not clean and not child.load_error:
-            tasks = f"{len(claims)} task{'' if len(claims) == 1 else 's'}"
-            how = describe_exit(code)
+            how, tasks = describe_exit(code), pluralize(len(claims), "task")
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)
@@ -206,18 +205,20 @@ class ChildPool:
         self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str]
     ) -> None:
         """Release the suspects first, since releasing by claimant would find them as well."""
+        claimants = claimant_names(child.name)
         for shard in range(self._engine.shards):
             here = [one.member for one in claims if shard_of(one.member) == shard]
             blamed = [member for member in here if member in suspects]
             if blamed:
                 await self.call_until_answered(release(shard, blamed, reason="crash"))
             others = [member for member in here if member not in suspects]
-            await self.call_until_answered(release(shard, others, claimants=_claimants(child)))
+            await self.call_until_answered(release(shard, others, claimants=claimants))
 
     async def _release_late_grants(self, child: ChildProcess) -> None:
         await asyncio.sleep(LATE_GRANTS_S)
+        claimants = claimant_names(child.name)
         for shard in range(self._engine.shards):
-            await self.call_until_answered(release(shard, [], claimants=_claimants(child)))
+            await self.call_until_answered(release(shard, [], claimants=claimants))
 
     async def _restart(self, child: ChildProcess) -> None:
         if clock.monotonic() - child.started_at > STABLE_S:
@@ -323,7 +324,3 @@ def _stop(child: ChildProcess) -> None:
 
 def _kill(child: ChildProcess) -> None:
     child.kill(frozenset())
-
-
-def _claimants(child: ChildProcess) -> list[str]:
-    return [f"{child.name}:{suffix}" for suffix in CLAIMANTS]

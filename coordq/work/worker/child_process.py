@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from enum import StrEnum
 from typing import Any
@@ -108,7 +109,7 @@ class ChildProcess:
         if self._ipc is not None and self.phase is not ChildPhase.EXITED:
             self._ipc.send(message)
 
-    def messages(self) -> Any:
+    def messages(self) -> AsyncIterator[Message]:
         """Yields its messages until its socket is closed."""
         assert self._ipc is not None
         return self._ipc.messages()

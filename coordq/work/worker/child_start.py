@@ -44,4 +44,4 @@ def start_child(argv: list[str]) -> ChildStart | None:
     settings = WorkerSettings.from_dict(start["settings"])
     log_name = start["log_name"]
     logs.configure(log_name, form=settings.log_format, level=settings.log_level, everything=True)
-    return ChildStart(name, sock, SharedClaimTable.attach(table_fd), settings)
+    return ChildStart(name, sock, SharedClaimTable(table_fd), settings)

@@ -30,6 +30,7 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.json_fields import read_json
@@ -68,10 +69,8 @@ def receive(sock: socket.socket) -> Message | None:
 
 def send(sock: socket.socket, message: Message) -> None:
     """Send a message without an event loop. Does nothing if the other end is closed."""
-    try:
+    with suppress(OSError):
         sock.sendall(encode(message))
-    except OSError:
-        return
 
 
 class IPCConnection:
@@ -106,11 +105,9 @@ class IPCConnection:
 
     async def flush(self, timeout_s: float = 1.0) -> None:
         """Wait until all messages are sent, at most `timeout_s`."""
-        try:
+        with suppress(OSError, TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._writer.drain()
-        except (OSError, TimeoutError):
-            return
 
     def close(self) -> None:
         """Close the socket."""

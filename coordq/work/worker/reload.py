@@ -38,7 +38,7 @@ async def watch(
         await asyncio.sleep(POLL_S)
         now = await asyncio.to_thread(snapshot, targets)
         if now == latest and now != known:
-            changed = sorted(name for name, _ in set(now.items()) ^ set(known.items()))
+            changed = sorted({name for name, _ in now.items() ^ known.items()})
             known = now
-            await on_change(list(dict.fromkeys(changed)))
+            await on_change(changed)
         latest = now

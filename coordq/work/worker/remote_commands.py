@@ -60,9 +60,7 @@ def reply_inbox_name(command_id: str) -> str:
     return f"order.{command_id}"
 
 
-def reply_to_command(
-    command_id: str, message: Message, *, ttl_ms: int = COMMAND_TTL_MS
-) -> Call[int]:
+def reply_to_command(command_id: str, message: Message) -> Call[int]:
     """Reply to a command; returns how many replies the sender has not fetched yet."""
     text = json.dumps(message, separators=(",", ":"))
-    return Call("spawner/reply_to_command", 0, (command_id, text, ttl_ms), int)
+    return Call("spawner/reply_to_command", 0, (command_id, text, COMMAND_TTL_MS), int)

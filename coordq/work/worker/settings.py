@@ -138,12 +138,14 @@ class WorkerSettings:
     def from_dict(cls, facts: dict[str, Any]) -> WorkerSettings:
         """The inverse of `to_dict`, also after a passage through JSON."""
         queues = tuple((str(name), int(weight)) for name, weight in facts["queues"])
-        lists = {
-            "targets": tuple(facts["targets"]),
-            "spawner_fds": tuple(facts.get("spawner_fds", ())),
-        }
+        lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
         rq = RQSettings.from_dict(facts["rq"]) if facts.get("rq") else None
         return cls(**{**facts, **lists, "queues": queues, "rq": rq})
+
+
+def claimant_names(child: str) -> list[str]:
+    """The names under which a child claims."""
+    return [f"{child}:{suffix}" for suffix in CLAIMANTS]
 
 
 def unique_name(name: str, *, default: str) -> str:

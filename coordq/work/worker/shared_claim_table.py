@@ -28,6 +28,8 @@ from enum import IntEnum
 from typing import Final
 from zlib import crc32
 
+from coordq.base import clock
+
 SLOT_SIZE: Final = 64
 MEMBER_MAX: Final = 50
 SPARE_ROWS: Final = 256
@@ -58,7 +60,6 @@ class CounterField(IntEnum):
     SHARDS = 2
     TICK = 3
     """When the child's event loop last ran, in monotonic nanoseconds."""
-    STARTED = 4
     SUCCEEDED = 5
     FAILED = 6
     RUNNING = 7
@@ -105,7 +106,10 @@ class ClaimRecord:
 
 
 class SharedClaimTable:
-    """The claims and counters of one child. `create` makes one, `attach` opens it in the child."""
+    """The claims and counters of one child. `create` makes one.
+
+    fd: the descriptor that the child has inherited. Raises ValueError if it is another file.
+    """
 
     __slots__ = ("_map", "_slots_at", "_words", "fd", "shards", "slots")
 
@@ -121,15 +125,10 @@ class SharedClaimTable:
 
     @classmethod
     def create(cls, *, slots: int, shards: int) -> SharedClaimTable:
-        """Create a table. The child calls `attach` with its `fd`."""
+        """Create a table. The child opens it by its `fd`."""
         fd = _anonymous_file()
         os.ftruncate(fd, _slots_at(shards) + slots * SLOT_SIZE)
         os.pwrite(fd, struct.pack("=QQQ", _MAGIC, slots, shards), 0)
-        return cls(fd)
-
-    @classmethod
-    def attach(cls, fd: int) -> SharedClaimTable:
-        """Open the table of an inherited descriptor. Raises ValueError if it is another file."""
         return cls(fd)
 
     # -- words ---------------------------------------------------------------------------------
@@ -163,6 +162,10 @@ class SharedClaimTable:
     def confirmed_ns(self, shard: int) -> int:
         """When the parent sent the last heartbeat that a shard answered; 0 for never."""
         return self._words[_HEAD_WORDS + shard]
+
+    def unconfirmed_s(self, shard: int) -> float:
+        """For how many seconds the parent has had no answer from a shard."""
+        return clock.monotonic() - self.confirmed_ns(shard) / 1e9
 
     def confirm(self, shard: int, moment_ns: int) -> None:
         """Called by the parent: a shard answered the heartbeat that was sent at `moment_ns`."""

@@ -94,7 +94,7 @@ def test_reader_never_sees_a_mixture_of_two_writes() -> None:
     code = """
 import sys
 from coordq.work.worker.shared_claim_table import SharedClaimTable
-table = SharedClaimTable.attach(int(sys.argv[1]))
+table = SharedClaimTable(int(sys.argv[1]))
 members = [(letter * 22 + "|" + digit * 16).encode() for letter, digit in zip("abcdef", "123456")]
 while True:
     for at, member in enumerate(members):
@@ -120,8 +120,8 @@ def test_table_outlives_its_writer() -> None:
     code = """
 import os, signal, sys
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
-table = SharedClaimTable.attach(int(sys.argv[1]))
-table.put(CounterField.STARTED, 5)
+table = SharedClaimTable(int(sys.argv[1]))
+table.put(CounterField.SUCCEEDED, 5)
 table.write(0, sys.argv[2].encode())
 os.kill(os.getpid(), signal.SIGKILL)
 """
@@ -130,7 +130,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     )
 
     assert [found.member for found in table.claims()] == [member]
-    assert table.get(CounterField.STARTED) == 5
+    assert table.get(CounterField.SUCCEEDED) == 5
     table.close()
 
 
@@ -148,7 +148,7 @@ def test_other_files_are_refused(tmp_path_factory: pytest.TempPathFactory) -> No
     fd = os.open(path, os.O_RDWR)
 
     with pytest.raises(ValueError, match="not a claim table"):
-        SharedClaimTable.attach(fd)
+        SharedClaimTable(fd)
     os.close(fd)
 
 

@@ -320,7 +320,8 @@ class RQChildMain:
         now, (member, reason) = clock.monotonic(), self._last_cancel
         if member == run.claim.key:
             return "lost" if reason == "lost" else "cancelled"
-        if self._claims.unconfirmed_s() > self._settings.lease_s - self._settings.beat_s:
+        limit_s = self._settings.lease_s - self._settings.beat_s
+        if self._start.claim_table.unconfirmed_s(0) > limit_s:
             return "lost"
         if now >= self._stop_at:
             return "shutdown"

@@ -87,10 +87,6 @@ class JobClaims:
         """How many of its jobs have finished."""
         return self._counters[TASK_NAME].succeeded
 
-    def unconfirmed_s(self) -> float:
-        """For how many seconds the parent has had no answer from Redis."""
-        return clock.monotonic() - self.claim_table.confirmed_ns(0) / 1e9
-
     # -- claiming ------------------------------------------------------------------------------
 
     def claim(self, queues: Sequence[Queue]) -> RQClaimResult | None:
@@ -98,7 +94,7 @@ class JobClaims:
 
         None if no heartbeat was answered within half a lease: this worker may be cut off.
         """
-        if 1000 * self.unconfirmed_s() > self._lease_ms / 2:
+        if 1000 * self.claim_table.unconfirmed_s(0) > self._lease_ms / 2:
             return None
         call = calls.claim_job(
             new_id(),
@@ -215,7 +211,6 @@ class JobClaims:
         running = [] if self.held is None else [self._claimed_at]
         self._times.write(table, running)
         self._counters.write(table, [TASK_NAME] * len(running))
-        table.put(CounterField.STARTED, self.started)
         table.put(CounterField.SUCCEEDED, counters.succeeded)
         table.put(CounterField.FAILED, counters.failed)
         table.put(CounterField.RUNNING, len(running))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from coordq.base.background_tasks import BackgroundTasks
@@ -24,19 +25,15 @@ if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
 
 
+@dataclass(slots=True)
 class BatchItemResult:
     """The result of one task of a batch."""
 
-    __slots__ = ("error", "phase", "value")
-
-    def __init__(
-        self, value: Any = None, error: BaseException | None = None, phase: str = "exception"
-    ) -> None:
-        self.value = value
-        self.error = error
-        """What the call raised, or returned in the place of this task's result."""
-        self.phase = phase
-        """The reason of the failure, if there is an error."""
+    value: Any = None
+    error: BaseException | None = None
+    """What the call raised, or returned in the place of this task's result."""
+    phase: str = "exception"
+    """The reason of the failure, if there is an error."""
 
 
 class _BatchItem:

@@ -57,7 +57,7 @@ from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.recycling import RecyclingLimits
-from coordq.work.worker.settings import CLAIMANTS, WorkerSettings
+from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
 if TYPE_CHECKING:
@@ -97,7 +97,6 @@ class ChildMain:
         self._closing = asyncio.Event()
         self._stopping = asyncio.Event()
         self._stop_s = STOP_S
-        self._retiring = False
         self._cut_off: set[int] = set()
         """Shards that have not answered a heartbeat for nearly a lease."""
         self._ticks = 0
@@ -355,8 +354,7 @@ class ChildMain:
 
     def _retire(self, reason: str) -> None:
         """Ask the parent for a successor, and drain."""
-        if not self._retiring and not self._closing.is_set():
-            self._retiring = True
+        if not self._closing.is_set():
             self._parent.send({"event": "retiring", "reason": reason})
             self._closing.set()
 
@@ -381,7 +379,7 @@ class ChildMain:
     def _check_confirmation(self, shard: int) -> None:
         """Cancel what runs on a shard that has not answered a heartbeat for nearly a lease."""
         limit_s = self._settings.lease_s - self._settings.beat_s
-        silent_s = clock.monotonic() - self._claim_table.confirmed_ns(shard) / 1e9
+        silent_s = self._claim_table.unconfirmed_s(shard)
         if silent_s <= limit_s:
             self._cut_off.discard(shard)
             return
@@ -426,12 +424,11 @@ class ChildMain:
     async def _release_rest(self) -> None:
         """Give back what did not stop in time, and what may have been granted without a reply."""
         members = list(self._slots.active)
-        claimants = [f"{self._name}:{suffix}" for suffix in CLAIMANTS]
 
         async def release_all() -> None:
             for shard in range(self._engine.shards):
                 here = [member for member in members if shard_of(member) == shard]
-                await self._engine.run(release(shard, here, claimants=claimants))
+                await self._engine.run(release(shard, here, claimants=claimant_names(self._name)))
 
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
 

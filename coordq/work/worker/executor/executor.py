@@ -138,16 +138,6 @@ class Executor:
         self._modes: dict[str, _ExecutionMode] = {}
         self._running: dict[str, Execution] = {}
 
-    @property
-    def running(self) -> int:
-        """How many tasks are running."""
-        return len(self._running)
-
-    @property
-    def stuck(self) -> int:
-        """How many threads are blocked by handlers whose run is over."""
-        return self._threads.stuck
-
     def is_running(self, member: str) -> bool:
         """Whether the claim with this key runs here."""
         return member in self._running

@@ -182,13 +182,7 @@ def _ms(seconds: float) -> int:
     return max(0, round(seconds * 1000))
 
 
-def read_error(body: bytes) -> dict[str, str]:
-    """Read what `error_body` wrote."""
-    read: dict[str, str] = read_json(body)
-    return read
-
-
 def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
     """The stored error of a failed attempt, together with the exception that caused it."""
     frames = error.__traceback__ and own_frames(error.__traceback__)
-    return AttemptError(read_error(outcome.body), (type(error), error, frames))
+    return AttemptError(read_json(outcome.body), (type(error), error, frames))

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.content_hash import short_hash
+from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -82,7 +83,7 @@ class Rerouter:
         rounds = earlier.get("reroutes", 0)
         tried = sorted({*earlier.get("unreadable_by", ()), self._version})
         untried = _untried(task, workers, tried) or _untried(task, recent, tried)
-        body: dict[str, Any] = outcomes.read_error(error_body(error, error.code))
+        body: dict[str, Any] = read_json(error_body(error, error.code))
         if not untried and not (rounds < len(DELAYS_S) and _any_loading(task, workers)):
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
             return TaskOutcome("failed", claim.id, claim.fence, _dump(body))

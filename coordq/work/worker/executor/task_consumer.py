@@ -74,16 +74,12 @@ class TaskConsumerContext:
     """How many children the worker has."""
     on_start: Callable[[], None]
     """Called after tasks were started."""
-    on_failure: Callable[[BaseException], None] | None = None
+    on_failure: Callable[[BaseException], None]
     """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
     waiting_shards: set[int] = field(default_factory=set)
     """The shards whose claim loops wait for a free slot."""
     next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held by the one of them that has waited longest."""
-
-    def unconfirmed_s(self, shard: int) -> float:
-        """For how many seconds the parent has had no answer from a shard."""
-        return clock.monotonic() - self.claim_table.confirmed_ns(shard) / 1e9
 
 
 class TaskConsumer:
@@ -168,9 +164,8 @@ class TaskConsumer:
 
     def _may_claim(self) -> bool:
         """Whether a heartbeat was answered within half a lease; if not, we may be cut off."""
-        return (
-            self._open and self._context.unconfirmed_s(self.shard) <= self._context.lease_ms / 2000
-        )
+        limit_s = self._context.lease_ms / 2000
+        return self._open and self._context.claim_table.unconfirmed_s(self.shard) <= limit_s
 
     async def _claim_loop(self, connection: DedicatedConnection) -> None:
         while self._open:

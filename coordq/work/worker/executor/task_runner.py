@@ -19,8 +19,9 @@ from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.execution import is_current_task
-from coordq.work.worker.executor.input_loader import needs_inputs
+from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.executor.outcomes import failed, snoozed
+from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
@@ -54,23 +55,6 @@ class TaskExecutorProtocol(Protocol):
         """End a claim whose arguments cannot be loaded, without a run."""
 
 
-class InputLoaderProtocol(Protocol):
-    """The part of an input loader that a task runner uses."""
-
-    async def load(self, claim: Claim, /) -> Claim:
-        """The claim with its inputs and saved state. Raises InvalidArguments."""
-
-
-class OutputFlusherProtocol(Protocol):
-    """The part of a progress reporter that a task runner uses."""
-
-    def pending(self, member: str) -> bool:
-        """Whether Redis lacks some output of a task."""
-
-    async def flush(self, member: str) -> None:
-        """Send the remaining output of a task."""
-
-
 class TaskRunner:
     """The running handlers of one child."""
 
@@ -80,13 +64,13 @@ class TaskRunner:
         claim_table: SharedClaimTable,
         *,
         executor: TaskExecutorProtocol,
-        reporter: OutputFlusherProtocol,
-        input_loader: InputLoaderProtocol,
+        reporter: ProgressReporter,
+        input_loader: InputLoader,
         timeouts_ms: Mapping[str, int],
-        delays_s: Mapping[str, float] | None = None,
-        times: TimeAccounting | None = None,
-        agent_counters: AgentCounterTable | None = None,
-        on_failure: Callable[[BaseException], None] | None = None,
+        delays_s: Mapping[str, float],
+        times: TimeAccounting,
+        agent_counters: AgentCounterTable,
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         self._tasks = BackgroundTasks(on_failure)
         self._main_task = asyncio.current_task()
@@ -96,10 +80,10 @@ class TaskRunner:
         self._reporter = reporter
         self._input_loader = input_loader
         self._timeouts_ms = timeouts_ms
-        self._delays_s = delays_s or {}
+        self._delays_s = delays_s
         """How long a task may wait for its batch to fill, before its timeout begins."""
-        self.times = times or TimeAccounting()
-        self._agent_counters = agent_counters if agent_counters is not None else AgentCounterTable()
+        self._times = times
+        self._agent_counters = agent_counters
         self.suspect_lock = asyncio.Lock()
         """Held by the task or message that runs as a suspect."""
         self._pacer = StartPacer()
@@ -130,7 +114,7 @@ class TaskRunner:
         claims = claimed.claims
         if claimed.waited_ms < 0:
             return
-        self.times.add_waits(len(claims), claimed.waited_ms)
+        self._times.add_waits(len(claims), claimed.waited_ms)
         if metrics.times_handlers:
             queue = claims[(len(claims) - 1) // 2].queue
             amount = [claim.spec.queue for claim in claims].count(queue)
@@ -198,7 +182,6 @@ class TaskRunner:
 
     def write_counters(self) -> None:
         """Write the counters into the claim table."""
-        self._claim_table.put(CounterField.STARTED, self.started)
         self._claim_table.put(CounterField.SUCCEEDED, self._succeeded)
         self._claim_table.put(CounterField.FAILED, self._failed)
         self._claim_table.put(CounterField.RUNNING, len(self._slots.active))
@@ -209,7 +192,7 @@ class TaskRunner:
         So when the parent reads how many runs have ended, it finds the times of all of them.
         """
         claims = self._slots.active.values()
-        self.times.write(self._claim_table, (one.started_at for one in claims if one.started_at))
+        self._times.write(self._claim_table, (one.started_at for one in claims if one.started_at))
         self._agent_counters.write(self._claim_table, (one.claim.name for one in claims))
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
@@ -248,7 +231,7 @@ class TaskRunner:
             outcome = failed(claim, error, "executor")
         active.started_at = 0.0
         active.took_s = clock.monotonic() - began
-        self.times.add_run(active.took_s)
+        self._times.add_run(active.took_s)
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
         self._finish(active, outcome, commit)

@@ -46,13 +46,9 @@ class ThreadPool:
         """How many threads wait for a job that is not queued yet. The lock keeps it exact: if it
         were too high, a job would be left to a busy thread."""
         self._live = 0
-        self._stuck = 0
-        self._blocked = 0
-
-    @property
-    def stuck(self) -> int:
+        self.stuck = 0
         """How many threads run a call that nobody waits for any more."""
-        return self._stuck
+        self._blocked = 0
 
     async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function in a thread, with the caller's context variables.
@@ -99,7 +95,7 @@ class ThreadPool:
         """Start a thread if none is idle and the limit allows it. Under the lock."""
         if self._idle:
             self._idle -= 1
-        elif self._live < self.limit + self._stuck + self._blocked:
+        elif self._live < self.limit + self.stuck + self._blocked:
             self._live += 1
             name = f"coordq-{self._live}"
             BackgroundTasks.start_thread(self._work, name=name)
@@ -108,7 +104,7 @@ class ThreadPool:
         job.future.cancel()
         with self._lock:
             job.abandoned = job.started and not job.ended
-            self._stuck += job.abandoned
+            self.stuck += job.abandoned
             if job.abandoned and not self._jobs.empty():
                 self._grow()
 
@@ -134,7 +130,7 @@ class ThreadPool:
     def _is_spare(self) -> bool:
         """Whether there is a thread too many, because one was replaced while it was stuck."""
         with self._lock:
-            spare = self._live > self.limit + self._stuck + self._blocked
+            spare = self._live > self.limit + self.stuck + self._blocked
             self._live -= spare
             return spare
 
@@ -154,7 +150,7 @@ class ThreadPool:
             working_directory.release(thread)
         with self._lock:
             job.ended = True
-            self._stuck -= job.abandoned
+            self.stuck -= job.abandoned
         if job.abandoned:
             _log.warning("%s ended after its run was over: its result is dropped", job.title)
             return

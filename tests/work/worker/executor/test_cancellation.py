@@ -16,6 +16,7 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.thread_pool import ThreadPool
 from tests.claims import (
     RecordingReporter,
     agent_of,
@@ -69,22 +70,23 @@ def test_sync_handler_is_reported_at_its_timeout(caplog: pytest.LogCaptureFixtur
         return "too late"
 
     agent, task = agent_of(slow)
+    threads = ThreadPool(16)
 
     async def steps(executor: Executor) -> TaskOutcome | None:
         for timeout_ms in (20, 2_000, 100_000):  # a busy machine may need long to start a thread
             end = await executor.run(claim_of(task, timeout_ms=timeout_ms))
-            if executor.stuck:
+            if threads.stuck:
                 break
-        assert executor.stuck == 1
+        assert threads.stuck == 1
         await wait_until_async(lambda: seen, what="the handler's first line")
         assert seen[0].cancelled
         go.set()
-        await wait_until_async(lambda: executor.stuck == 0)
+        await wait_until_async(lambda: threads.stuck == 0)
         await wait_until_async(lambda: "its result is dropped" in caplog.text, what="a warning")
         return end
 
     with caplog.at_level(logging.WARNING):
-        late = executed(agent, steps, reporter=reporter)
+        late = executed(agent, steps, reporter=reporter, threads=threads)
 
     assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
     assert reporter.reports == []
@@ -164,7 +166,7 @@ def stopped(fn: Callable[..., Any], *reasons: str, **settings: Any) -> TaskOutco
             assert executor.cancel(claim.key, reason)
         end = await running
         assert not executor.cancel(claim.key)
-        assert executor.running == 0
+        assert not executor.is_running(claim.key)
         assert running.cancelling() == 0
         return end
 
@@ -285,12 +287,13 @@ def test_cancellation_of_the_executor_itself_is_passed_on() -> None:
     agent, task = agent_of(careful)
 
     async def steps(executor: Executor) -> None:
-        running = asyncio.create_task(executor.run(claim_of(task)))
+        claim = claim_of(task)
+        running = asyncio.create_task(executor.run(claim))
         await asyncio.sleep(0.01)
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
-        assert executor.running == 0
+        assert not executor.is_running(claim.key)
 
     executed(agent, steps)
     assert log == ["cleaned up"]

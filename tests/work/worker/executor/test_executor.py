@@ -408,8 +408,9 @@ def test_thousand_parallel_tasks_leave_nothing_behind() -> None:
         return [claim_of(mixed, n=n, timeout_ms=50 if n % 3 == 1 else 0) for n in range(1000)]
 
     async def steps(executor: Executor) -> list[str]:
-        ends = await asyncio.gather(*map(executor.run, claims()))
-        assert executor.running == 0
+        held = claims()
+        ends = await asyncio.gather(*map(executor.run, held))
+        assert not any(executor.is_running(claim.key) for claim in held)
         return [end.kind for end in ends if end]
 
     kinds = executed(agent, steps)

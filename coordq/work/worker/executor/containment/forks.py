@@ -57,9 +57,8 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
         if forking.from_worker:
             _reset_signals(signals)
             _close_sockets()
-            blocking_call_hook.set(
-                nullcontext
-            )  # or a wait would run the worker's queued handlers here
+            # or a wait would run the worker's queued handlers here
+            blocking_call_hook.set(nullcontext)
             wait_observer.set(None)
             _exit_on_return(sys._getframe().f_back)  # noqa: SLF001 - documented, despite its name
         unblock()
