@@ -17,8 +17,8 @@ OTHER: Final = "(other)"
 SHORT_S: Final = (0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60)
 LONG_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
 
-times_handlers = False
-"""Whether each task and message is recorded: only in a worker that has a health port."""
+records_runs = False
+"""Whether runs of tasks and listeners are recorded: only in a worker that has a health port."""
 
 Labels = tuple[str, ...]
 Change = tuple[str, Sequence[str], Sequence[float]]

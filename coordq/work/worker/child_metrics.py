@@ -14,7 +14,7 @@ class ChildMetrics:
     """The metrics of one child. send: sends the parent a message."""
 
     def __init__(self, send: Callable[[Message], None]) -> None:
-        metrics.times_handlers = True
+        metrics.records_runs = True
         self._send = send
         self._sent: dict[tuple[str, metrics.Labels], list[float]] = {}
         self._cpu_s = 0.0

@@ -365,7 +365,7 @@ class MessageConsumer:
         """Run a listener for a message, and settle it; true if it succeeded."""
         try:
             run = self._run_with_deadline if one.listener.timeout_ms else self._executor.run
-            outcome = await (_timed(one, run(one)) if metrics.times_handlers else run(one))
+            outcome = await (_timed(one, run(one)) if metrics.records_runs else run(one))
             if outcome and one.needs_reply and (why := await self._answer(one, outcome)):
                 self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
                 return False

@@ -115,7 +115,7 @@ class TaskRunner:
         if claimed.waited_ms < 0:
             return
         self._times.add_waits(len(claims), claimed.waited_ms)
-        if metrics.times_handlers:
+        if metrics.records_runs:
             queue = claims[(len(claims) - 1) // 2].queue
             amount = [claim.spec.queue for claim in claims].count(queue)
             metrics.TASK_WAIT.observe(claimed.waited_ms / 1000, queue, times=amount)
@@ -250,7 +250,7 @@ class TaskRunner:
             counters = self._agent_counters[active.claim.name]
             counters.failed += 1
             counters.worked_s += active.took_s
-        if metrics.times_handlers and active.took_s:
+        if metrics.records_runs and active.took_s:
             metrics.record_run(active.claim.spec.name, outcome.kind, active.took_s)
         commit(active, outcome)
 
