@@ -14,7 +14,7 @@ from urllib.parse import quote
 from coordq.base.ids import child_id
 from coordq.engine.call import Argument
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
-from coordq.work.tasks.spec import DEPENDS_ON_MAX, with_trace
+from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
 PAGE_STEPS_MAX: Final = 500
 """Steps in one call."""
@@ -105,7 +105,7 @@ def encode_spec(
         "B": "" if flow else ",".join(edge.parent for edge in step.parents[:DEPENDS_ON_MAX]),
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
-    return with_trace(step.template.spec_line, step.template.spec.headers) + given
+    return step.template.line_with_trace() + given
 
 
 class FlowEncoder:

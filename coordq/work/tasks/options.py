@@ -9,13 +9,14 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base import tracing
 from coordq.base.ids import is_id
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
-from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_spec
+from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_headers, write_spec
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
@@ -307,6 +308,14 @@ class TaskTemplate:
     """What happens to a waiting task when another comes with its unique key."""
     batch_key: BatchKey = (False, False)
     """Tasks are sent in one call only if this is equal: (durable, force)."""
+
+    def line_with_trace(self) -> str:
+        """`spec_line` with the current trace context, unless its headers have one."""
+        context, headers = tracing.current_context(), self.spec.headers
+        if not context or "traceparent" in headers:
+            return self.spec_line
+        others = [word for word in self.spec_line.split(" ") if not word.startswith("h=")]
+        return " ".join([*others, f"h={write_headers({**headers, **context})}"])
 
     @property
     def group_args(self) -> tuple[str | int, ...]:

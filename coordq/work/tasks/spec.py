@@ -29,7 +29,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
-from coordq.base import tracing
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
@@ -138,7 +137,7 @@ def write_spec(spec: TaskSpec) -> str:
         "b": spec.backoff.encode() if spec.backoff else "",
         "u": spec.unique,
         "U": str(spec.unique_ms or ""),
-        "h": _write_headers(spec.headers) if spec.headers else "",
+        "h": write_headers(spec.headers) if spec.headers else "",
         "c": f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
         "T": spec.tenant,
         "l": ",".join(spec.limits),
@@ -155,16 +154,8 @@ def write_spec(spec: TaskSpec) -> str:
     return f"{spec.queue} {spec.name}{given}"
 
 
-def with_trace(line: str, headers: Mapping[str, str]) -> str:
-    """Add the current trace context to a line with these headers, unless they have one."""
-    context = tracing.current_context()
-    if not context or "traceparent" in headers:
-        return line
-    others = [word for word in line.split(" ") if not word.startswith("h=")]
-    return " ".join([*others, f"h={_write_headers({**headers, **context})}"])
-
-
-def _write_headers(headers: Mapping[str, str]) -> str:
+def write_headers(headers: Mapping[str, str]) -> str:
+    """Write the value of the option `h`."""
     return quote(json.dumps(headers, separators=(",", ":")))
 
 

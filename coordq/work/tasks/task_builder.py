@@ -17,7 +17,6 @@ from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options import BatchKey, TaskTemplate, TaskTemplateCache
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
-from coordq.work.tasks.spec import with_trace
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -60,8 +59,7 @@ class TaskBuilder:
             return template
         last_template, last_context, traced = self._last_traced
         if last_template is not template or last_context != context or traced is None:
-            line = with_trace(template.spec_line, template.spec.headers)
-            traced = replace(template, spec_line=line)
+            traced = replace(template, spec_line=template.line_with_trace())
             self._last_traced = template, context, traced
         return traced
 

@@ -31,7 +31,6 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.options import TaskOptions, make_template
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
-from coordq.work.tasks.spec import with_trace
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000
@@ -69,8 +68,7 @@ class ItemRuns:
                     option=option,
                 )
         template = make_template(name, options)
-        line = with_trace(template.spec_line, template.spec.headers)
-        template = replace(template, spec_line=f"{line} P={self.plan}")
+        template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
     def start_task(self, item: str, request: TaskRequest, replaces: str) -> EnqueueResult:
