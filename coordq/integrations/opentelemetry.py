@@ -183,7 +183,10 @@ def start(*, own_process: bool) -> None:
     has_provider = tracing.tracer is not None and tracing.tracer.provider is not None
     is_unset = isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     if own_process and is_unset and not has_provider:
-        _set_up_sdk()
+        try:
+            _set_up_sdk()
+        except Exception as error:  # noqa: BLE001 - whatever an exporter raises, tasks must run
+            _log.warning("no spans are exported; check the OTEL_* variables: %s", error)
 
 
 def _set_up_sdk() -> None:

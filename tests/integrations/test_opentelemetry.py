@@ -315,3 +315,51 @@ def test_the_example_of_the_guides(url: str, exported: list[Any], new_worker: Ne
     logged = re.search(r"\(charge\) trace_id=(\w+) span_id=(\w+): charging order 7", worker.log())
     assert logged is not None
     assert logged.groups() in [(one.trace_id.hex(), one.span_id.hex()) for one in exported]
+
+
+HANGING_EXPORT = """
+import threading
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from coordq import Agent
+from coordq.integrations.opentelemetry import instrument
+
+class Hanging(SpanExporter):
+    def export(self, spans):
+        threading.Event().wait()
+
+provider, agent = TracerProvider(), Agent("a")
+provider.add_span_processor(BatchSpanProcessor(Hanging()))
+instrument(provider)
+
+@agent.task(isolation="process")
+def isolated() -> int:
+    return 1
+"""
+
+
+def test_a_collector_that_hangs_holds_up_no_task_and_no_worker(
+    client: Client, new_worker: NewWorker, tmp_path: Path
+) -> None:
+    """An isolated task used to send its spans before its result, and so ran into its timeout."""
+    pytest.importorskip("opentelemetry.sdk")
+    (tmp_path / "agents.py").write_text(HANGING_EXPORT)
+    worker = new_worker(targets=(str(tmp_path / "agents.py"),))
+
+    assert client.tasks.run("isolated", wait_timeout=60) == 1
+    assert worker.stop() == 0
+
+
+@pytest.mark.integration
+def test_variables_that_the_sdk_refuses_stop_nothing(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The SDK raises ValueError for a queue that is smaller than its default batch."""
+    pytest.importorskip("opentelemetry.sdk")
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "console")
+    monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "100")
+    words = [sys.executable, "-m", "coordq", "enqueue", "job", "--url", url]
+
+    done = subprocess.run(words, capture_output=True, text=True, check=True)
+
+    assert "no spans are exported" in done.stderr

@@ -163,8 +163,6 @@ class Executor:
         await self._batcher.close()
         await self._middleware.close()
         self._threads.close()
-        if tracing.tracer is not None:
-            await asyncio.to_thread(tracing.tracer.flush)
 
     def _all_hooks(self) -> list[Hooks]:
         return list({id(one.hooks): one.hooks for one in self.handlers.values()}.values())
@@ -351,6 +349,7 @@ class Executor:
             reporter=self.reporter,
             remaining_s=ctx.remaining(),
             result_max=self._result_max,
+            on_outcome=run.mark_ended,
         )
 
     # Outcomes

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import blocking_waits, metrics
+from coordq.base import blocking_waits, metrics, tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
@@ -139,6 +139,8 @@ def _run_and_report(
         else:
             flush_output()
             pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
+            if tracing.tracer is not None:  # after the outcome: the collector may be down
+                tracing.tracer.flush()
 
 
 def _change_directory(folder: str) -> None:

@@ -20,7 +20,7 @@ import signal
 import socket
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -84,8 +84,11 @@ async def run_isolated(
     reporter: ReporterProtocol,
     remaining_s: float | None,
     result_max: int,
+    on_outcome: Callable[[], None],
 ) -> TaskOutcome | None:
     """Run a claim's task in a new process and return its outcome; None if the claim was lost.
+
+    on_outcome: called before the wait for the process to exit, which is no part of the run.
 
     When cancelled, kills the process and its whole group. Raises Crashed if the process ended
     without an outcome, InvalidInput (invalid-agent) if it could not load the task.
@@ -108,7 +111,12 @@ async def run_isolated(
     try:
         reader, writer = await asyncio.open_connection(sock=ours)
         writer.write(frame(["job", _job(claim, isolation, remaining_s, result_max)]))
-        return await _listen(reader, claim, reporter, process)
+        outcome = await _listen(reader, claim, reporter, process)
+        if outcome is not None:
+            on_outcome()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), EXIT_S)
+        return outcome
     finally:
         if writer is not None:
             writer.close()
@@ -166,8 +174,6 @@ async def _listen(  # noqa: C901 - one case for each message
             case ["lost"]:
                 return None
             case ["outcome", kind, body, delay_ms, units]:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(process.wait(), EXIT_S)
                 return TaskOutcome(kind, claim.id, claim.fence, body.encode(), delay_ms, units)
     raise Crashed(await process.wait())
 
