@@ -120,6 +120,7 @@ LUA_KEYS = {
     ),
     "flow:<flow_id>:graph": "A flow's steps and edges, for display: LIST of JSON.",
     "flows": "All flows and when each was created: ZSET, score in milliseconds.",
+    "flows:staged": "Large additions to flows that are not part of their flow yet: SET.",
     "flows:ended": "Flows to be deleted, and when: ZSET, score in milliseconds.",
     "holders-checked:<task_id>": (
         "A task has checked that the holders of its limit still run: STRING, expires; shard 0 only."

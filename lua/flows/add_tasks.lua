@@ -302,6 +302,7 @@ local function merge_staged(joins)
   redis.call('HSET', flow_key, 'g:' .. staged, amount)
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. staged)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', staged)
+  redis.call('SREM', KEYS[1] .. 'flows:staged', staged)
   -- the flow's edges are being fired just now, which will include the new ones
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', flow) == 1 then return {}, amount end
   return { { id = flow, ended = 's', flow = flow, edges_done = started } }, amount

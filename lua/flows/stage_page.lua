@@ -62,6 +62,8 @@ if not state then
   if into == '' then
     redis.call('ZADD', KEYS[1] .. 'flows', now, flow)
     redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
+  else
+    redis.call('SADD', KEYS[1] .. 'flows:staged', flow)
   end
   redis.call('ZADD', KEYS[1] .. 'flows:ended', now + UNLAUNCHED_MS, flow)
 end

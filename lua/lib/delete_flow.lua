@@ -29,5 +29,6 @@ local function delete_flow_page(flow, limit)
   redis.call('ZREM', KEYS[1] .. 'flows', flow)
   redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
+  redis.call('SREM', KEYS[1] .. 'flows:staged', flow)
   return 'done', #ids
 end

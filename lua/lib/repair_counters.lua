@@ -6,7 +6,7 @@ lib/repair_counters: sets a queue's counters to what was counted.
 local function repair_counters(queue, actual)
   local fields = { 'ready', 'scheduled', 'running', 'bytes', 'waiting', 'suspended' }
   local stored = redis.call('HMGET', KEYS[1] .. 'queue:' .. queue, unpack(fields))
-  if redis.call('EXISTS', KEYS[1] .. 'waiting', KEYS[1] .. 'flows:open') == 0 then
+  if redis.call('EXISTS', KEYS[1] .. 'waiting', KEYS[1] .. 'flows:open', KEYS[1] .. 'flows:staged') == 0 then
     actual.waiting, actual.suspended = 0, 0
   end
   for i, field in ipairs(fields) do

@@ -13,6 +13,7 @@ from coordq.engine import keys
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.claim import ClaimRequest, claim, join_routes
 from coordq.work.tasks.queues import calls
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.work.manual_worker import HOUR_MS, claim_task, finish_task, id_from_an_hour_ago
 
@@ -118,3 +119,20 @@ def test_an_old_task_is_found_behind_a_resumed_or_cancelled_one(client: Client) 
     client.tasks.approve(resumed)
 
     assert (client.queues.get("default").oldest_ready_ms or 0) >= HOUR_MS
+
+
+def test_the_audit_leaves_the_count_of_tasks_that_were_never_added(
+    client: Client, shell: Any
+) -> None:
+    """They stay for an hour. If it were set to 0 now, their deletion would make it negative."""
+    flow, more = Flow("f"), Flow("more")
+    flow.task("job")
+    more.map("job", over=list(range(600)), into="item")
+    handle = client.flows.run(flow)
+    handle.cancel()
+    with raises_code("flow-ended"):
+        client.flows.add_tasks(handle.id, more)
+
+    shell("queue", "audit", "--repair")
+
+    assert client.queues.get("default").waiting == 600
