@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import coordq
-from coordq.base import features
+from coordq.base import clock, features
 from coordq.base.metrics import LABEL_VALUES_MAX, OTHER, Labels, Metric
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisUnreachable
@@ -36,6 +37,8 @@ class MetricsExporter:
         self._status = status
         self._limit = LabelLimit()
         self._reading = asyncio.Lock()
+        self._fleet: list[Sample] = []
+        self._read_at = -math.inf
         self._errors: dict[str, str] = {}
 
     async def page(self, _query: dict[str, list[str]]) -> bytes:
@@ -47,8 +50,7 @@ class MetricsExporter:
                 for shard in range(self._engine.shards):
                     await self._engine.execute(shard, "PING")
             if self._role == "metrics" or self._status()["state"] == "leader":
-                async with asyncio.timeout(READ_S), self._reading:
-                    samples += self._limit.apply(await self._read_fleet())
+                samples += await self._fleet_samples()
         except (CoordqError, TimeoutError):
             samples.append((defined.REDIS_UP, (), 0))
         else:
@@ -68,7 +70,16 @@ class MetricsExporter:
             yield defined.WORKER_CPU, (), status["cpu_s"]
             yield defined.WORKER_MEMORY, (), status["memory_bytes"]
 
-    async def _read_fleet(self) -> list[Sample]:
+    async def _fleet_samples(self) -> list[Sample]:
+        """Scrapes that come during a reading share it."""
+        asked_at, deadline = clock.monotonic(), asyncio.get_running_loop().time() + READ_S
+        async with self._reading:
+            if self._read_at < asked_at:
+                self._fleet = self._limit.apply(await self._read_fleet(deadline))
+                self._read_at = clock.monotonic()
+            return self._fleet
+
+    async def _read_fleet(self, deadline: float) -> list[Sample]:
         """Reads each part by itself: damaged data or a missing right loses only that part."""
         from coordq.interfaces.metrics.fleet_samples import FleetReader
 
@@ -76,7 +87,10 @@ class MetricsExporter:
         for name, read in FleetReader(self._engine).collectors().items():
             error = ""
             try:
-                samples += [sample async for sample in read()]
+                async with asyncio.timeout_at(deadline):
+                    samples += [sample async for sample in read()]
+            except TimeoutError:
+                error = f"the scrape takes more than {READ_S:g} seconds"
             except RedisUnreachable:
                 raise
             except CoordqError as raised:
@@ -118,9 +132,10 @@ class LabelLimit:
                 shared[key] = max(shared.get(key, 0), value)
             else:
                 shared[key] = shared.get(key, 0) + value
+        # Forget the names that are gone, but not those of a collector that has failed.
+        read = {metric for metric, _, _ in samples}
+        self._last = {key: value for key, value in self._last.items() if key[0] not in read}
         self._last.update(((metric, labels), value) for metric, labels, value in samples)
-        if len(self._last) > 2 * len(samples):  # forget the names that are gone
-            self._last = {(metric, labels): value for metric, labels, value in samples}
         return found + [(*key, value) for key, value in (shared | self._shared_totals).items()]
 
 

@@ -48,18 +48,18 @@ class FleetReader:
         self._counters: Counter[str] = Counter()
 
     def collectors(self) -> dict[str, Callable[[], AsyncIterator[Sample]]]:
-        """The methods that yield samples, by name, in the order in which they must run."""
+        """The methods that yield samples, by name, in order: those that can take long come last."""
         return {
-            "counters": self._read_counters,
-            "queues": self._read_queues,
-            "schedules": self._read_schedules,
-            "bus": self._read_bus,
-            "breakers": self._read_breakers,
-            "workers": self._read_workers,
+            "counters": self._read_counters,  # "judges" needs them
             "leader": self._read_leader,
             "redis": self._read_servers,
+            "schedules": self._read_schedules,
+            "workers": self._read_workers,
             **({"judges": self._read_judges} if features.is_installed("verdicts") else {}),
             **({"memory": self._read_memory} if features.is_installed("memory") else {}),
+            "queues": self._read_queues,
+            "breakers": self._read_breakers,
+            "bus": self._read_bus,
         }
 
     async def _on_each_shard(self, command: str, key: Callable[[str], str], *args: Any) -> Any:

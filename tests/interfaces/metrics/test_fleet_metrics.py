@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 import subprocess
 import sys
 from typing import Any
@@ -14,9 +16,11 @@ from coordq import Client
 from coordq.base import metrics
 from coordq.base.metrics import LABEL_VALUES_MAX, OTHER, Metric
 from coordq.engine import keys
-from coordq.interfaces.metrics import definitions
+from coordq.engine.async_engine import open_async_engine
+from coordq.interfaces.metrics import definitions, exporter
 from coordq.interfaces.metrics.exporter import LabelLimit
 from tests.fixtures.commands import Shell
+from tests.proxy import LossyProxy
 from tests.scraping import Scrape, scrape_fleet
 from tests.work.manual_worker import claim_task, fail, finish_task, succeed
 
@@ -217,3 +221,40 @@ def test_a_missing_extra_gives_the_install_command(program: str, extra: Any) -> 
 
     assert done.returncode != 0
     assert f"pip install 'coordq[{extra}]'" in done.stderr
+
+
+def test_the_shared_counter_does_not_jump_after_a_failed_collector() -> None:
+    """The names that one scrape could not read are not new in the next."""
+    limit, metric = LabelLimit(), definitions.ENQUEUED
+    samples = [(metric, (f"q{n}",), 10) for n in range(LABEL_VALUES_MAX + 5)]
+    limit.apply(samples)
+    limit.apply([])
+
+    assert (metric, (OTHER,), 50) in limit.apply(samples)
+
+
+@pytest.mark.integration
+def test_a_slow_reading_keeps_what_it_has_read(
+    client: Client, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large fleet far from its Redis would raise the alerts for no Redis and for no leader."""
+    monkeypatch.setattr(exporter, "READ_S", 5)
+    monkeypatch.setattr(exporter, "PING_S", 60)
+    client.tasks.enqueue("job", queue="slow-to-read")
+    with coordq.connect(proxy.url, namespace=client.namespace) as distant:
+        proxy.stall(b"slow-to-read")
+        found = scrape_fleet(distant)
+
+    assert (found("coordq_redis_up"), "coordq_has_leader" in found) == (1, True)
+    assert found("coordq_collector_success", collector="queues") == 0
+
+
+async def test_scrapes_at_the_same_time_share_one_reading(new_server: Any) -> None:
+    """One after the other, the last would run out of time."""
+    async with await open_async_engine(new_server().url) as engine:
+        scraped = exporter.MetricsExporter(engine, "metrics", dict)
+        await asyncio.gather(*(scraped.page({}) for _ in range(40)))
+        await scraped.close()
+        stats = (await engine.execute(0, "INFO", "commandstats")).decode()
+
+    assert int(re.findall(r"cmdstat_sscan:calls=(\d+)", stats)[0]) < 20
