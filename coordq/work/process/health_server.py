@@ -18,6 +18,7 @@ import socket
 import socketserver
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
@@ -29,6 +30,8 @@ from coordq.errors import CoordqError, InvalidOption
 
 REQUEST_S: Final = 5.0
 """How long a client may be silent."""
+CLIENTS_MAX: Final = 32
+"""Each has a thread. One more cuts off the oldest, so that slow clients cannot keep a probe out."""
 PAGE_S: Final = 20.0
 _PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -114,8 +117,16 @@ class _Server(socketserver.ThreadingTCPServer):
     def __init__(self, host: str, port: int, answer: Callable[[str], Answer]) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.answer = answer
+        self._clients: list[socket.socket] = []
         super().__init__((host, port), _RequestHandler)
         self.socket.setblocking(False)  # noqa: FBT003 - the name says what it is
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        self._clients = [one for one in (*self._clients, request) if one.fileno() >= 0]
+        if len(self._clients) > CLIENTS_MAX:
+            with suppress(OSError):
+                self._clients.pop(0).shutdown(socket.SHUT_RDWR)
+        super().process_request(request, client_address)
 
     def handle_error(self, request: object, client_address: object) -> None:
         _log.exception("a request to the health port failed")

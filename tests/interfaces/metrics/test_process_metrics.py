@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import socket
 from contextlib import ExitStack, suppress
@@ -12,6 +13,8 @@ import pytest
 
 import coordq
 from coordq import Client
+from coordq.engine.async_engine import open_async_engine
+from coordq.work.process import health_server
 from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.proxy import LossyProxy
 from tests.scraping import address_of, scrape, scrape_fleet
@@ -148,3 +151,23 @@ def test_bad_clients_do_not_disturb_the_health_port(new_supervisor: NewSuperviso
         assert scrape(supervisor)("coordq_build_info", version=coordq.__version__) == 1
         assert supervisor.stop() == 0
     assert "Traceback" not in supervisor.log()
+
+
+async def test_slow_clients_cannot_take_any_number_of_threads(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client that sends a header now and then never times out. The oldest has to go."""
+    monkeypatch.setattr(health_server._RequestHandler, "timeout", 600)
+    async with await open_async_engine(url) as engine:
+        server = health_server.HealthServer(lambda: {"healthy": True}, engine, "metrics")
+        port = await server.open("127.0.0.1", 0)
+        amount = health_server.CLIENTS_MAX + 1
+        clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(amount)]
+        clients[-1][1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
+        async with asyncio.timeout(60):
+            oldest, newest = await clients[0][0].read(), await clients[-1][0].read()
+        for _, writer in clients:
+            writer.close()
+        await server.close()
+
+    assert (oldest, b" 200 " in newest) == (b"", True)
