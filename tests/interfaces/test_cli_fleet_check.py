@@ -94,3 +94,11 @@ def test_a_stuck_flow_is_a_deadlock(
     wait_until(lambda: handle.summary().stuck_reason)
 
     assert handle.id in failures(shell)["deadlocks"]
+
+
+def test_repeated_checks_make_no_new_channels(client: Client, shell: Shell) -> None:
+    """As a probe it would give Prometheus new series every minute."""
+    for _ in range(3):
+        assert "latency" not in failures(shell)
+
+    assert len(client.bus.channels()) <= 1

@@ -11,7 +11,6 @@ import click
 
 from coordq.base import clock
 from coordq.base.durations import format_duration
-from coordq.base.ids import new_id
 from coordq.base.wording import join_names, pluralize
 from coordq.errors import CoordqError, RedisUnreachable
 from coordq.fleet.topology.validate import find_problems
@@ -24,6 +23,8 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.fleet.agents.ping import AgentPing
 
+TOPIC: Final = "coordq-check"
+"""Always the same, since each topic is a channel and a label of metrics."""
 MESSAGES: Final = 5
 FLOWS_MAX: Final = 10_000
 
@@ -103,12 +104,13 @@ def _check_size(pings: tuple[AgentPing, ...], wanted: int) -> CheckResult:
 
 def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckResult:
     """Sends a few messages through the bus to this process, and takes the median."""
-    topic, took_s = f"coordq-check.{new_id()}", []
-    with client.bus.subscribe(topic) as subscription:
+    took_s = []
+    with client.bus.subscribe(TOPIC) as subscription:
         for _ in range(MESSAGES):
             began = clock.monotonic()
-            client.bus.publish(topic, None, on_full="reject")
-            delivery = subscription.receive(timeout_s)
+            sent = client.bus.publish(TOPIC, None, on_full="reject")
+            while (delivery := subscription.receive(timeout_s)) and delivery.message.id != sent.id:
+                delivery.ack()  # that of another check
             if delivery is None:
                 return False, f"a message did not arrive within {format_duration(timeout_s * 1000)}"
             took_s.append(clock.monotonic() - began)
