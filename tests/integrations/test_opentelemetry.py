@@ -82,6 +82,33 @@ def test_nothing_else_is_inherited(client: Client, headers: dict[str, str] | Non
     assert client.tasks.get(child).spec.headers == {}
 
 
+@pytest.mark.parametrize("own_id", ["", "of-the-application"])
+def test_the_line_of_a_failure_has_a_trace_id(
+    client: Client, caplog: pytest.LogCaptureFixture, own_id: str
+) -> None:
+    """If the application's records have one, `extra=` raises, which cost the task its retries."""
+    agent, plain = Agent("a"), logging.getLogRecordFactory()
+
+    @agent.task(backoff=coordq.Backoff.fixed(0.01))
+    async def flaky(ctx: Context) -> int:
+        return 1 // (ctx.attempt - 1)
+
+    def with_own_id(*args: Any, **options: Any) -> logging.LogRecord:
+        record = plain(*args, **options)
+        record.trace_id = own_id
+        return record
+
+    logging.setLogRecordFactory(with_own_id if own_id else plain)
+    try:
+        with InProcessWorker(client, agent):
+            assert client.tasks.enqueue("flaky", headers=HEADERS).result(60) == 1
+    finally:
+        logging.setLogRecordFactory(plain)
+
+    (failure,) = [one for one in caplog.records if one.name == "coordq.task"]
+    assert vars(failure)["trace_id"] == (own_id or TRACE)
+
+
 @pytest.mark.parametrize(
     ("variables", "exporters"),
     [

@@ -60,6 +60,13 @@ def trace_fields() -> dict[str, str]:
     return dict(zip(("trace_id", "span_id"), ids, strict=False))
 
 
+def add_trace_fields(record: logging.LogRecord) -> bool:
+    """A filter that adds them. `extra=` would raise if the application's records have their own."""
+    for name, value in trace_fields().items():
+        vars(record).setdefault(name, value)
+    return True
+
+
 def _task_of(record: logging.LogRecord) -> dict[str, Any]:
     return {} if record.name in _WORKER_LOGGERS else task_fields()
 

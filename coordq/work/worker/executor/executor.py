@@ -442,7 +442,9 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
         then = f"retry in {format_duration(outcome.delay_ms)}"
     # Not made at import: an application's dictConfig disables the loggers that exist by then.
-    logging.getLogger(FAILURE_LOGGER).log(
+    logger = logging.getLogger(FAILURE_LOGGER)
+    logger.addFilter(logs.add_trace_fields)
+    logger.log(
         level,
         "%s %s (%s) failed on attempt %d of %d, %s: %s",
         "message" if run.handler.handles_messages else "task",
@@ -453,12 +455,7 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
         then,
         printable(f"{error['type']}: {error['message']}"),
         exc_info=error.exc_info if frames and level > logging.INFO else None,
-        extra={
-            **claim_fields(claim),
-            **logs.trace_fields(),
-            "queue": claim.queue,
-            "reason": error["reason"],
-        },
+        extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
     )
 
 
