@@ -39,6 +39,7 @@ class MetricsExporter:
         self._reading = asyncio.Lock()
         self._fleet: list[Sample] = []
         self._read_at = -math.inf
+        self._worked_s = 0.0
         self._errors: dict[str, str] = {}
 
     async def page(self, _query: dict[str, list[str]]) -> bytes:
@@ -66,7 +67,9 @@ class MetricsExporter:
         elif self._role == "worker":
             yield defined.WORKER_SLOTS, (), status["slots"]
             yield defined.WORKER_BUSY, (), status["running"]
-            yield defined.WORKER_BUSY_TIME, (), status["worked_s"]
+            # The status can dip when a run ends, which Prometheus would take for a restart.
+            self._worked_s = max(self._worked_s, status["worked_s"])
+            yield defined.WORKER_BUSY_TIME, (), self._worked_s
             yield defined.WORKER_CPU, (), status["cpu_s"]
             yield defined.WORKER_MEMORY, (), status["memory_bytes"]
 

@@ -14,10 +14,12 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.engine.async_engine import open_async_engine
+from coordq.interfaces.metrics.definitions import WORKER_BUSY_TIME
+from coordq.interfaces.metrics.exporter import MetricsExporter
 from coordq.work.process import health_server
 from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.proxy import LossyProxy
-from tests.scraping import address_of, scrape, scrape_fleet
+from tests.scraping import Scrape, address_of, scrape, scrape_fleet
 from tests.waiting import wait_until
 
 AGENT = """
@@ -171,3 +173,16 @@ async def test_slow_clients_cannot_take_any_number_of_threads(
         await server.close()
 
     assert (oldest, b" 200 " in newest) == (b"", True)
+
+
+async def test_the_busy_time_never_falls(url: str) -> None:
+    """A child for RQ writes it from a second thread, which can miss a job just as it ends."""
+    status = {"state": "running", "slots": 1, "running": 0, "cpu_s": 0, "memory_bytes": 0}
+    async with await open_async_engine(url) as engine:
+        exporter, found = MetricsExporter(engine, "worker", lambda: status), []
+        for worked_s in (100, 95, 101):
+            status["worked_s"] = worked_s
+            found.append(Scrape((await exporter.page({})).decode())(WORKER_BUSY_TIME.name))
+        await exporter.close()
+
+    assert found == [100, 100, 101]
