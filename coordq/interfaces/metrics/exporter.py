@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import coordq
 from coordq.base import clock, features
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.metrics import LABEL_VALUES_MAX, OTHER, Labels, Metric
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisUnreachable
@@ -36,6 +37,8 @@ class MetricsExporter:
         self._role = role
         self._status = status
         self._limit = LabelLimit()
+        self._background = BackgroundTasks()
+        self._pings: dict[int, asyncio.Task[bool]] = {}
         self._reading = asyncio.Lock()
         self._fleet: list[Sample] = []
         self._read_at = -math.inf
@@ -46,18 +49,33 @@ class MetricsExporter:
         """Returns the metrics as text. Raises InvalidSetting without the extra `metrics`."""
         render = await asyncio.to_thread(features.load_part, "render_metrics")
         samples: list[Sample] = []
-        try:
-            async with asyncio.timeout(PING_S):
-                for shard in range(self._engine.shards):
-                    await self._engine.execute(shard, "PING")
-            if self._role == "metrics" or self._status()["state"] == "leader":
+        is_up = await self._redis_answers()
+        if is_up and (self._role == "metrics" or self._status()["state"] == "leader"):
+            try:
                 samples += await self._fleet_samples()
-        except (CoordqError, TimeoutError):
-            samples.append((defined.REDIS_UP, (), 0))
-        else:
-            samples.append((defined.REDIS_UP, (), 1))
+            except RedisUnreachable:
+                is_up = False
+        samples.append((defined.REDIS_UP, (), is_up))
         text: bytes = await asyncio.to_thread(render, [*self._own_samples(), *samples])
         return text
+
+    async def _redis_answers(self) -> bool:
+        """A late ping is shared, not given up: each would leave a thread that asks a sentinel."""
+        for shard in range(self._engine.shards if self._engine.address.kind == "cluster" else 1):
+            ping = self._pings.get(shard)
+            if ping is None or ping.done():
+                ping = self._pings[shard] = self._background.start(self._ping(shard))
+            await asyncio.wait([ping], timeout=PING_S)
+            if not (ping.done() and ping.result()):
+                return False
+        return True
+
+    async def _ping(self, shard: int) -> bool:
+        try:
+            await self._engine.execute(shard, "PING")
+        except CoordqError:
+            return False
+        return True
 
     def _own_samples(self) -> Iterator[Sample]:
         status = self._status()
@@ -106,6 +124,7 @@ class MetricsExporter:
 
     async def close(self) -> None:
         """Closes its connections."""
+        await self._background.close()
         await self._engine.close()
 
 

@@ -186,3 +186,29 @@ async def test_the_busy_time_never_falls(url: str) -> None:
         await exporter.close()
 
     assert found == [100, 100, 101]
+
+
+async def test_a_server_with_many_shards_is_pinged_once(new_server: Any) -> None:
+    """All pings had one second together, so a distant Redis was always reported as down."""
+    async with await open_async_engine(f"{new_server().url}?shards=16") as engine:
+        exporter = MetricsExporter(engine, "supervisor", lambda: {"state": "standby"})
+        await engine.execute(0, "CONFIG", "RESETSTAT")
+        await exporter.page({})
+        await exporter.close()
+
+        assert b"cmdstat_ping:calls=1," in await engine.execute(0, "INFO", "commandstats")
+
+
+async def test_scrapes_share_a_ping_that_hangs(namespace: str, proxy: LossyProxy) -> None:
+    """Behind a frozen sentinel each would block one of the few threads that the process has."""
+    async with await open_async_engine(proxy.url, namespace=namespace) as engine:
+        exporter = MetricsExporter(engine, "supervisor", lambda: {"state": "standby"})
+        await exporter.page({})
+        proxy.stall()
+        pages = await asyncio.gather(*(exporter.page({}) for _ in range(5)))
+        proxy.resume()
+        clients = await engine.execute(0, "CLIENT", "LIST")
+        await exporter.close()
+
+    assert [Scrape(page.decode())("coordq_redis_up") for page in pages] == [0] * 5
+    assert clients.count(b"name=coordq:metrics") < 5
