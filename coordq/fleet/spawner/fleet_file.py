@@ -156,6 +156,8 @@ class GroupConfig(Table):
     """By default `coordq worker` derives it from the heartbeat interval."""
     start_timeout: Annotated[float, duration(1, 3600)] = 60.0
     """How long a worker may take to become ready; after that a rolling restart stops."""
+    health_port: Annotated[int, whole(0, 65_535)] | None = None
+    health_host: Text | None = None
     environment: Environment = Field(default_factory=dict)
     limits: LimitsConfig = Field(default_factory=LimitsConfig)
     stall: StallConfig = Field(default_factory=StallConfig)
@@ -180,6 +182,11 @@ class GroupConfig(Table):
         if self.lease is not None and self.lease < LEASE_BEATS * self.heartbeat_interval:
             low = LEASE_BEATS * self.heartbeat_interval
             raise ValueError(f"lease is shorter than three heartbeats: write {low:g}s or more")
+        if self.health_port:
+            raise ValueError(
+                "each worker needs a port of its own: write health_port = 0, and let Prometheus "
+                "find the ports at /targets of the supervisor"
+            )
         return self
 
     @property

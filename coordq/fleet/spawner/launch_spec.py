@@ -92,6 +92,8 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         *_flag("drain-timeout", group.limits.drain_timeout),
         *_flag("stall-after", group.stall.after),
         *_flag("stall-policy", group.stall.policy),
+        *_flag("health-port", group.health_port),
+        *_flag("health-host", group.health_host),
         *(word for key, value in group.labels.items() for word in _flag("label", f"{key}={value}")),
     ]
     return LaunchSpec(

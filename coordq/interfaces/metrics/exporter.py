@@ -1,10 +1,11 @@
-"""The page /metrics of a worker, a supervisor or `coordq metrics`."""
+"""The pages /metrics and /targets of a worker, a supervisor or `coordq metrics`."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -17,10 +18,12 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisUnreachable
 from coordq.interfaces.metrics import definitions as defined
 from coordq.interfaces.metrics.definitions import Sample
+from coordq.work.tasks.queues.stats import read_workers
 
 PING_S: Final = 1.0
 READ_S: Final = 8.0
 """Prometheus gives a scrape 10 seconds by default."""
+_ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\]):\d{1,5}", re.ASCII)
 
 _log = logging.getLogger("coordq")
 
@@ -76,6 +79,14 @@ class MetricsExporter:
         except CoordqError:
             return False
         return True
+
+    async def targets(self, _query: dict[str, list[str]]) -> list[dict[str, Any]]:
+        """Lists the workers' health ports for `http_sd_configs`. Raises RedisUnreachable."""
+        return [
+            {"targets": [address], "labels": {"instance": worker.name}}
+            for worker in await read_workers(self._engine)
+            if _ADDRESS.fullmatch(address := str(worker.info.get("health")))
+        ]
 
     def _own_samples(self) -> Iterator[Sample]:
         status = self._status()

@@ -21,6 +21,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
+from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -36,9 +37,10 @@ PAGE_S: Final = 20.0
 _PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Facts = Callable[[], dict[str, Any]]
-Page = Callable[[dict[str, list[str]]], Awaitable[dict[str, Any] | bytes]]
+Body = dict[str, Any] | list[Any] | bytes
+Page = Callable[[dict[str, list[str]]], Awaitable[Body]]
 """Returns JSON or metrics for a query's parameters; a CoordqError is answered with 503."""
-Answer = tuple[HTTPStatus, dict[str, Any] | bytes]
+Answer = tuple[HTTPStatus, Body]
 
 _log = logging.getLogger("coordq")
 
@@ -63,7 +65,11 @@ class HealthServer:
         self._facts = facts
         self._exporter = features.load_part("metrics_exporter")(engine, role, facts)
         self._pages = {"/metrics": self._exporter.page, **(pages or {})}
+        if role != "worker":
+            self._pages["/targets"] = self._exporter.targets
         self._server: _Server | None = None
+        self.address = ""
+        """The `host:port` at which others reach it, once it listens."""
 
     async def start(self, host: str, port: int, *, log: logging.Logger) -> None:
         """Listen and log the address. Raises InvalidOption."""
@@ -80,11 +86,15 @@ class HealthServer:
             server = self._server = _Server(host, port, answer)
         except OSError as error:
             raise InvalidOption(
-                f"Health checks cannot be served at {host}:{port}: {error.strerror or error}.",
+                f"Health checks cannot be served at {host}:{port}: {error.strerror or error}. "
+                "Each process needs a port of its own; with 0 it takes a free one.",
                 option="health_port",
             ) from error
         loop.add_reader(server.fileno(), server.handle_request)
-        return int(server.socket.getsockname()[1])
+        bound, port = server.socket.getsockname()[:2]
+        host = socket.gethostname() if ip_address(bound).is_unspecified else bound
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return port
 
     async def close(self) -> None:
         """Stop listening."""
@@ -150,11 +160,11 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self._send(HTTPStatus.METHOD_NOT_ALLOWED, {})
 
-    def _send(self, status: HTTPStatus, body: dict[str, Any] | bytes) -> None:
+    def _send(self, status: HTTPStatus, body: Body) -> None:
         kind = _PROMETHEUS_TEXT
-        if isinstance(body, dict):
+        if not isinstance(body, bytes):
             kind = "application/json"
-            body = json.dumps(body or {"error": status.phrase}).encode() + b"\n"
+            body = json.dumps({"error": status.phrase} if body == {} else body).encode() + b"\n"
         self.send_response_only(status)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))

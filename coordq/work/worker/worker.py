@@ -374,6 +374,7 @@ class Worker:
             "version": coordq.__version__,
             "started_ms": self._started_ms,
             **self._gossip.info,
+            **({"health": self._health.address} if self._health else {}),
             "concurrency": settings.concurrency,
             "slots": settings.concurrency * settings.processes,
             "processes": settings.processes,

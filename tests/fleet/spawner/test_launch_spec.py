@@ -28,6 +28,8 @@ threads = 2
 labels = { gpu = "yes", room = "a=b" }
 heartbeat_interval = "500ms"
 lease = "2s"
+health_port = 0
+health_host = "10.0.0.5"
 environment = { LEVEL = "debug" }
 limits = { max_rss = 512.5, max_tasks_per_child = 1000000, drain_timeout = "1m" }
 stall = { after = "5s", policy = "kill" }
@@ -77,6 +79,8 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
         "label": (("gpu", "yes"), ("room", "a=b")),
         "heartbeat_interval": 0.5,
         "lease": 2.0,
+        "health_port": 0,
+        "health_host": "10.0.0.5",
         "max_tasks_per_child": 1_000_000,
         "max_rss": 512.5,
         "drain_timeout": 60.0,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -69,6 +71,26 @@ def test_a_worker_reports_on_itself_and_its_children(
     assert found("coordq_worker_cpu_seconds_total") > found("process_cpu_seconds_total")
     assert found("coordq_worker_resident_memory_bytes") > found("process_resident_memory_bytes")
     assert "coordq_tasks" not in found
+
+
+def test_a_supervisor_lists_the_ports_of_workers(
+    client: Client, new_supervisor: NewSupervisor, new_worker: NewWorker
+) -> None:
+    """Prometheus needs a list, also an empty one. Workers without a port are left out."""
+    supervisor = new_supervisor(health_port=0)
+
+    def targets() -> Any:
+        with urlopen(f"http://{address_of(supervisor)}/targets", timeout=60) as response:
+            assert response.headers["Content-Type"] == "application/json"
+            return json.load(response)
+
+    new_worker()
+    assert targets() == []
+    worker = new_worker(health_port=0)
+    (name,) = [one.name for one in client.workers.list() if "health" in one.info]
+    assert targets() == [{"targets": [address_of(worker)], "labels": {"instance": name}}]
+    worker.stop()
+    assert targets() == []
 
 
 def test_only_the_leader_reports_on_the_fleet(
