@@ -21,7 +21,7 @@ from coordq import Agent, Client, Context, Flow
 from coordq.base import settings
 from coordq.integrations.opentelemetry import instrument, uninstrument
 from coordq.testing import InProcessWorker
-from coordq.work.process.logs import JSONFormatter, task_fields
+from coordq.work.process.logs import JSONFormatter, TextFormatter, task_fields
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.scraping import scrape
@@ -65,6 +65,24 @@ def test_children_inherit_the_trace_however_they_are_made(client: Client) -> Non
     assert delivery is not None
     assert delivery.message.trace == HEADERS["traceparent"]
     assert (logged["trace_id"], logged["span_id"]) == (TRACE, SPAN)
+
+
+def test_the_line_of_a_failure_names_its_trace(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It is the line from which somebody goes to look at the trace."""
+    agent = Agent("a")
+
+    @agent.task(max_attempts=1)
+    async def broken() -> None:
+        raise ValueError
+
+    with InProcessWorker(client, agent):
+        client.tasks.enqueue("broken", headers=HEADERS)
+        wait_until(lambda: client.tasks.list(state="failed"))
+
+    (record,) = [one for one in caplog.records if one.name == "coordq.task"]
+    assert f"error: trace_id={TRACE} span_id={SPAN}: task " in TextFormatter().format(record)
 
 
 @pytest.mark.parametrize("headers", [None, {"traceparent": "junk"}, {"secret": "x"}])
