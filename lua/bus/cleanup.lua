@@ -165,6 +165,7 @@ local function finish_removals(removed_groups)
     if why then
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'bus-group-dropped', group, why .. ' ' .. count)
+      if why == 'abandoned' then redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event bus-group-abandoned', 1) end
       dropped[#dropped + 1], dropped[#dropped + 2], dropped[#dropped + 3] = group, why, tonumber(count)
       redis.call('UNLINK', KEYS[1] .. 'bus:g:' .. group, KEYS[1] .. 'bus:unread-index:' .. group,
         KEYS[1] .. 'bus:in-flight:' .. group,

@@ -22,6 +22,7 @@ from coordq.base import settings
 from coordq.integrations.opentelemetry import instrument, uninstrument
 from coordq.testing import InProcessWorker
 from coordq.work.process.logs import JSONFormatter, TextFormatter, task_fields
+from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.scraping import scrape
@@ -220,6 +221,14 @@ def test_a_refused_task_marks_its_span(client: Client, spans: Any) -> None:
 
     assert first.get().spec.headers == HEADERS
     assert spans()[1].attributes["error.type"] == "queue-full"
+
+
+@pytest.mark.integration
+def test_the_fleet_check_makes_no_spans(shell: Shell, spans: Any) -> None:
+    """Its topic has a new name each time, and tracing systems index the names of spans."""
+    shell("fleet", "check")
+
+    assert not spans()
 
 
 class OTLPReceiver(ThreadingHTTPServer):

@@ -32,9 +32,11 @@ BLOCKED_MS: Final = 2500
 EVENTS: Final = (
     *("worker-dead", "worker-stalled", "worker-cut-off", "worker-flapping", "redis-outage"),
     *("leader-isolated", "restart-limit-reached", "schedule-skipped", "flow-stuck"),
-    *("bus-order-gap", "bus-group-dropped", "plan-diverged"),
+    *("bus-order-gap", "bus-group-abandoned", "plan-diverged"),
 )
-"""The events that mean trouble, and have no metric of their own."""
+"""The events that mean trouble, and have no metric of their own.
+
+`bus-group-abandoned` counts those events `bus-group-dropped` whose reason is `abandoned`."""
 _BREAKER_EVENTS: Final = {"open": "opened", "half-open": "half-open", "closed": "closed"}
 _CONFLICTS: Final = ("concurrent-write", "not-repeated", "stale-read", "similar")
 

@@ -105,6 +105,7 @@ def test_an_abandoned_group_is_removed(bus: BusShard) -> None:
         for event in read_entry(0, entry)
     ]
     assert result == [("bus-group-dropped", "g", "abandoned 2")]
+    assert bus.execute("HGET", f"{bus.root}counters", "event bus-group-abandoned") == b"1"
 
 
 def test_a_group_without_messages_is_kept(bus: BusShard) -> None:

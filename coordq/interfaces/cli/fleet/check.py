@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordq.base import clock
+from coordq.base import clock, tracing
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, pluralize
 from coordq.errors import CoordqError, RedisUnreachable
@@ -44,6 +44,7 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
     checks fails.
     """
     client = cli.client
+    tracing.tracer = None  # or each check would add a span name: that of its topic
     pings = client.fleet.ping(timeout)
     results = {
         "topology": _run(partial(_check_topology, client, pings)),
