@@ -123,6 +123,17 @@ groups:
           summary: "Messages keep becoming dead letters."
           runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+      # All other rules are silent without metrics. This one is raised for a day.
+      - alert: CoordqFleetDown
+        expr: |-
+          group by (namespace) (last_over_time(coordq_has_leader[1d]))
+            unless group by (namespace) (coordq_build_info)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No worker or supervisor of the fleet can be scraped any more."
+          runbook: docs/production/troubleshooting.md#there-are-no-metrics
+
       - alert: CoordqNoLeader
         expr: |-
           group by (namespace) (coordq_build_info)

@@ -200,6 +200,22 @@ tests:
               summary: Messages keep becoming dead letters.
               runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+  - name: CoordqFleetDown
+    interval: 1m
+    input_series:
+      - { series: 'coordq_build_info{namespace="bad",role="worker"}', values: 1 1 stale }
+      - { series: 'coordq_build_info{namespace="good",role="worker"}', values: 1x60 }
+      - { series: 'coordq_has_leader{namespace="bad"}', values: 1 1 stale }
+      - { series: 'coordq_has_leader{namespace="good"}', values: 1 1 stale }
+    alert_rule_test:
+      - eval_time: 55m
+        alertname: CoordqFleetDown
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: No worker or supervisor of the fleet can be scraped any more.
+              runbook: docs/production/troubleshooting.md#there-are-no-metrics
+
   - name: CoordqNoLeader
     interval: 1m
     input_series:

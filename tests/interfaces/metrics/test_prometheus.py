@@ -299,6 +299,12 @@ def test_redis_fills_up_and_dies(fleet: WatchedFleet) -> None:
         fleet.server.kill9()
 
 
+def test_the_last_process_ends(fleet: WatchedFleet) -> None:
+    """No metric is left that could raise another alert."""
+    with fleet.raises_alert("CoordqFleetDown"):
+        fleet.exporter.stop()
+
+
 def test_each_alert_has_a_fault_and_a_runbook() -> None:
     """A new rule needs a test above, and a section of the troubleshooting page."""
     source, root = Path(__file__).read_text(), DEPLOY.parents[1]
