@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from coordq.base import metrics
 from coordq.work.worker.ipc import Message
@@ -18,6 +18,13 @@ class ChildMetrics:
         self._send = send
         self._sent: dict[tuple[str, metrics.Labels], list[float]] = {}
         self._cpu_s = 0.0
+
+    def announce(self, tasks: Collection[str]) -> None:
+        """Start the counts of these tasks at 0, or Prometheus would miss their first failures."""
+        if len(tasks) <= metrics.LABEL_VALUES_MAX:  # else the series go to those that do run
+            ends = ("succeeded", "retry", "failed")
+            zeros = [(metrics.TASK_RUNS.name, (task, end), [0]) for task in tasks for end in ends]
+            self._send({"event": "metrics", "changes": zeros, "cpu_s": 0, "memory_mb": rss_mb()})
 
     def report(self) -> None:
         """Send what has changed, with the use of CPU and memory. Call it at each tick."""

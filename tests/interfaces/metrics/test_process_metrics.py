@@ -52,6 +52,7 @@ def test_a_worker_reports_on_itself_and_its_children(
     """The sums include isolated processes and messages, and outlive a child that is killed."""
     (tmp_path / "agent.py").write_text(AGENT)
     worker = new_worker(targets=(str(tmp_path / "agent.py"),), health_port=0, concurrency=4)
+    wait_until(lambda: '{outcome="failed",task="broken"} 0.0' in scrape(worker).text)
     client.tasks.enqueue_many([("echo", {}), ("echo", {}), ("broken", {}), ("apart", {})])
     client.bus.publish("news.today", {"text": "hi"})
     wait_until(lambda: scrape(worker)("coordq_task_runs_total") == 5)

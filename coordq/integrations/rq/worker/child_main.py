@@ -277,6 +277,8 @@ class RQChildMain:
         poll = select.poll()
         poll.register(self._start.socket, select.POLLIN)
         child_metrics = ChildMetrics(self.send)
+        if self._settings.health_port is not None:
+            child_metrics.announce([TASK_NAME])
         while not self._ended.is_set():
             if poll.poll(self._settings.tick_s * 1000):
                 message = _receive(self._start.socket)

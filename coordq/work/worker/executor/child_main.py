@@ -185,6 +185,8 @@ class ChildMain:
         )
         await self._executor.boot()
         handlers = self._executor.handlers
+        if self._metrics:
+            self._metrics.announce(handlers)
         if any(agent.breaker for agent in self._agents):
             self._breakers = features.load_part("breaker_reporter")(
                 self._executor, handlers, engine
