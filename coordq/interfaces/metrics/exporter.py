@@ -50,7 +50,6 @@ class MetricsExporter:
 
     async def page(self, _query: dict[str, list[str]]) -> bytes:
         """Returns the metrics as text. Raises InvalidSetting without the extra `metrics`."""
-        render = await asyncio.to_thread(features.load_part, "render_metrics")
         samples: list[Sample] = []
         is_up = await self._redis_answers()
         if is_up and (self._role == "metrics" or self._status()["state"] == "leader"):
@@ -58,9 +57,9 @@ class MetricsExporter:
                 samples += await self._fleet_samples()
             except RedisUnreachable:
                 is_up = False
-        samples.append((defined.REDIS_UP, (), is_up))
-        text: bytes = await asyncio.to_thread(render, [*self._own_samples(), *samples])
-        return text
+        samples += [*self._own_samples(), (defined.REDIS_UP, (), is_up)]
+        # Without Redis, all threads may be waiting for a Sentinel or an embedded server that hangs.
+        return await asyncio.to_thread(_render, samples) if is_up else _render(samples)
 
     async def _redis_answers(self) -> bool:
         """A late ping is shared, not given up: each would leave a thread that asks a sentinel."""
@@ -82,9 +81,14 @@ class MetricsExporter:
 
     async def targets(self, _query: dict[str, list[str]]) -> list[dict[str, Any]]:
         """Lists the workers' health ports for `http_sd_configs`. Raises RedisUnreachable."""
+        try:
+            async with asyncio.timeout(READ_S):
+                workers = await read_workers(self._engine)
+        except TimeoutError:
+            raise RedisUnreachable(f"Redis did not answer within {READ_S:g} s.") from None
         return [
             {"targets": [address], "labels": {"instance": worker.name}}
-            for worker in await read_workers(self._engine)
+            for worker in workers
             if _ADDRESS.fullmatch(address := str(worker.info.get("health")))
         ]
 
@@ -137,6 +141,11 @@ class MetricsExporter:
         """Closes its connections."""
         await self._background.close()
         await self._engine.close()
+
+
+def _render(samples: list[Sample]) -> bytes:
+    text: bytes = features.load_part("render_metrics")(samples)
+    return text
 
 
 class LabelLimit:

@@ -6,6 +6,8 @@ import asyncio
 import json
 import signal
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -155,6 +157,26 @@ def test_a_scrape_answers_while_redis_is_away(
     assert reported() == [0, 0]
     server.start()
     wait_until(lambda: reported() == [1, 1])
+
+
+def test_a_scrape_without_redis_needs_no_thread(new_server: Any) -> None:
+    """Searches for a server that hangs take all threads of the loop, one with each attempt."""
+    server, release = new_server(), threading.Event()
+
+    async def read() -> bytes:
+        loop = asyncio.get_running_loop()
+        async with await open_async_engine(server.url) as engine:
+            exporter = MetricsExporter(engine, "metrics", dict)
+            server.kill9()
+            loop.set_default_executor(ThreadPoolExecutor(1))
+            loop.run_in_executor(None, release.wait)
+            try:
+                return await asyncio.wait_for(exporter.page({}), 60)
+            finally:
+                release.set()
+                await exporter.close()
+
+    assert b"coordq_redis_up 0" in asyncio.run(read())
 
 
 def test_bad_clients_do_not_disturb_the_health_port(new_supervisor: NewSupervisor) -> None:
