@@ -225,7 +225,7 @@ def test_a_refused_task_marks_its_span(client: Client, spans: Any) -> None:
 
 @pytest.mark.integration
 def test_the_fleet_check_makes_no_spans(shell: Shell, spans: Any) -> None:
-    """Its topic has a new name each time, and tracing systems index the names of spans."""
+    """It may run every minute, and each of its messages would be a trace."""
     shell("fleet", "check")
 
     assert not spans()

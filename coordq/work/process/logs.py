@@ -102,8 +102,8 @@ class TextFormatter(logging.Formatter):
             names = ("trace_id", "span_id", "vector_clock")
             ids = "".join(f" {name}={task[name]}" for name in names if name in task)
             source += f"task {task['task_id']}{more} ({task['task_name']}){ids}: "
-        elif record.name == FAILURE_LOGGER and vars(record).get("trace_id"):
-            source += "trace_id={trace_id} span_id={span_id}: ".format_map(vars(record))
+        elif record.name == FAILURE_LOGGER and (trace_id := vars(record).get("trace_id")):
+            source += f"trace_id={trace_id} span_id={vars(record).get('span_id')}: "
         message = record.getMessage().rstrip("\n")
         # RQ writes the traceback of a failed job into the message
         message, heading, frames = message.partition("\nTraceback (most recent call last):\n")

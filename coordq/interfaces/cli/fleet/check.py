@@ -44,7 +44,7 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
     checks fails.
     """
     client = cli.client
-    tracing.tracer = None  # or each check would add a span name: that of its topic
+    tracing.tracer = None  # or each of its messages would be a trace
     pings = client.fleet.ping(timeout)
     results = {
         "topology": _run(partial(_check_topology, client, pings)),
