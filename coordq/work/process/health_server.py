@@ -94,7 +94,7 @@ class HealthServer:
         bound, port = server.socket.getsockname()[:2]
         host = socket.gethostname() if ip_address(bound).is_unspecified else bound
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        return port
+        return int(port)
 
     async def close(self) -> None:
         """Stop listening."""
