@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
@@ -71,7 +71,6 @@ def check(checker: str, project: Path, program: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("checker", ["mypy", "basedpyright"])
 def test_exactly_the_wrong_lines_are_reported(checker: str, project: Path) -> None:
     """Dependencies are not asked of a producer, and its other arguments are still checked."""

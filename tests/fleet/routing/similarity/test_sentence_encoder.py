@@ -49,7 +49,10 @@ def route(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(
     ("model", "expected"),
-    [(MODEL, [0.08492, 0.08183, -0.03307, 0.04187]), (SMALL, [0.0587, 0.01404, 0.046, -0.01912])],
+    [
+        pytest.param(MODEL, [0.08492, 0.08183, -0.03307, 0.04187], marks=pytest.mark.long),
+        (SMALL, [0.0587, 0.01404, 0.046, -0.01912]),
+    ],
 )
 def test_vectors_are_those_of_the_reference(model: str, expected: list[float]) -> None:
     """The numbers are from sentence-transformers on torch; the text has all distances of MPNet."""
