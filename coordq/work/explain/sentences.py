@@ -99,7 +99,7 @@ def _explain_dead_letter(task: Task) -> str:
             f"tried: {error['versions_tried']}): correct the call, or deploy a version that can"
         )
     return (
-        f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
+        f"It is a dead letter ({reason}) after attempt {task.format_attempt()} and "
         f"{task.crashes} crashes: {cause.removesuffix('.')}."
     )
 
@@ -115,7 +115,7 @@ def _explain_scheduled(task: Task) -> str:
         )
     if task.attempt and task.error:
         return (
-            f"Attempt {task.attempt} of {task.max_attempts} failed "
+            f"Attempt {task.format_attempt()} failed "
             f"({task.error.get('type')}: {_message(task)}); it is tried again {when}."
         )
     return f"It is scheduled: it becomes ready {when}."

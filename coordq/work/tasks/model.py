@@ -156,6 +156,11 @@ class Task(JSONFields):
         """How often it may be tried, unless the definition of its handler says otherwise."""
         return self.spec.max_attempts or MAX_ATTEMPTS
 
+    def format_attempt(self, separator: str = " of ") -> str:
+        """Returns "2 of 5", or "2" if the limit is that of the handler, which only workers know."""
+        limit = self.spec.max_attempts
+        return f"{self.attempt}{separator}{limit}" if limit else str(self.attempt)
+
     @property
     def reason(self) -> str | None:
         """Why it failed or was cancelled, in one word."""

@@ -230,7 +230,7 @@ def test_it_is_a_dead_letter(shard: ShardClient, reason: str) -> None:
 
     sentence = explain(shard, task_id)
 
-    assert sentence.startswith(f"It is a dead letter ({reason}) after 1 of 9 attempts")
+    assert sentence.startswith(f"It is a dead letter ({reason}) after attempt 1 and 0 crashes")
     assert f"coordq queue dead-letter requeue {task_id}" in sentence
 
 

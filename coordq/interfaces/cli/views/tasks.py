@@ -49,7 +49,7 @@ TASK_COLUMNS: Final[Columns[Task]] = (
     Column("Name", lambda task: task.name, drop=1),
     Column("Queue", lambda task: task.queue, drop=4),
     Column("Priority", lambda task: task.priority, drop=6),
-    Column("Attempt", lambda task: f"{task.attempt}/{task.max_attempts}", right=True, drop=5),
+    Column("Attempt", lambda task: task.format_attempt("/"), right=True, drop=5),
     Column("In state", lambda task: format_age(task.since_ms), right=True, drop=3),
     Column("Note", _task_note, truncate=True, drop=2),
 )
@@ -83,7 +83,7 @@ def task_fields(task: Task) -> Fields:
         ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
-        ("attempt", f"{task.attempt} of {task.max_attempts}"),
+        ("attempt", task.format_attempt()),
         ("version", str(task.version)),
     ]
     optional = {

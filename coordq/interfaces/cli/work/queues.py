@@ -80,8 +80,8 @@ def queue_set(cli: GlobalOptions, *, name: str, **settings: Any) -> None:
 @yes_option
 def queue_purge(cli: GlobalOptions, *, name: str, yes: bool) -> None:
     """Cancel all ready and scheduled tasks of a queue; running ones continue."""
-    waiting = format_number(cli.client.queues.get(name).backlog)
-    confirm(f"Cancel the {waiting} waiting tasks of queue {name!r}?", yes=yes)
+    backlog = format_number(cli.client.queues.get(name).backlog)
+    confirm(f"Cancel the {backlog} ready and scheduled tasks of queue {name!r}?", yes=yes)
     cancelled = cli.client.queues.purge(name)
     text = f"cancelled {pluralize(cancelled, 'task')} of queue {name}"
     cli.print({"queue": name, "cancelled": cancelled}, text)

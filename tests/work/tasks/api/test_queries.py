@@ -203,7 +203,7 @@ def test_why_names_the_last_error_of_a_retry(client: Client) -> None:
     error = {"type": "OSError", "message": "disk on fire", "traceback": "", "reason": "exception"}
     finish_task(client, claim_task(client), "retry", error, delay_ms=60_000)
 
-    assert "Attempt 1 of 9 failed (OSError: disk on fire)" in client.tasks.why(handle.id)
+    assert "Attempt 1 failed (OSError: disk on fire)" in client.tasks.why(handle.id)
 
 
 # -- events --------------------------------------------------------------------------------------
