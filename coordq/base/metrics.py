@@ -6,8 +6,10 @@ its `changes` to the parent, which adds them to its own with `add_changes`.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from typing import Any, Final
 
 LABEL_VALUES_MAX: Final = 200
@@ -17,6 +19,8 @@ OTHER: Final = "(other)"
 SHORT_S: Final = (0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60)
 LONG_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
 
+pending_runs: Final[defaultdict[tuple[str, str], list[float]]] = defaultdict(list)
+"""The seconds that runs took since the last tick of a worker's child, by task and outcome."""
 records_runs = False
 """Whether runs of tasks and listeners are recorded: only in a worker that has a health port."""
 
@@ -151,6 +155,19 @@ def record_run(task: str, outcome: str, took_s: float) -> None:
     """Records one run of a handler."""
     TASK_RUN.observe(took_s, task)
     TASK_RUNS.add(1, task, outcome)
+
+
+def record_pending_runs() -> None:
+    """Records and empties `pending_runs`. Sorting them is cheaper than a search for each."""
+    while pending_runs:
+        (task, outcome), took = pending_runs.popitem()
+        took.sort()
+        numbers = TASK_RUN.numbers((task,))
+        ends = [0, *(bisect_right(took, bound) for bound in TASK_RUN.buckets), len(took)]
+        for at, (begin, end) in enumerate(pairwise(ends)):
+            numbers[at] += end - begin
+        numbers[-1] += sum(took)
+        TASK_RUNS.add(len(took), task, outcome)
 
 
 def changes(sent: dict[tuple[str, Labels], list[float]]) -> list[Change]:

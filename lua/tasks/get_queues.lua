@@ -13,7 +13,7 @@ Only the LISTS_MAX ready lists of a queue that come first, and the one that come
 task names or tenants than that, the age can be too low.
 ]]
 --- @include lib/clock
-local LISTS_MAX, ENTRIES_MAX, budget = 50, 4, 200
+local LISTS_MAX, ENTRIES_MAX, budget = 50, 4, 100
 
 local function call(...)
   budget = budget - 1

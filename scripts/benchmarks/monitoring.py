@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from statistics import median
 from urllib.request import urlopen
@@ -23,7 +24,10 @@ from coordq.base import clock
 from coordq.engine import keys
 
 TASKS, QUEUES, WORKERS, CHANNELS = 1_000_000, 3_000, 1_000, 1_000
-DRAIN, ROUNDS, SCRAPES = 20_000, 5, 5
+DRAIN, ROUNDS, SCRAPES = 20_000, 7, 5
+SCRAPE_EVERY_S = 5
+"""Three times as often as in scripts/deploy/prometheus."""
+HEALTH_PORT = "COORDQ_WORKER_HEALTH_PORT"
 
 
 def monitoring(server: BenchmarkServer) -> Figures:
@@ -40,7 +44,7 @@ def scrape(server: BenchmarkServer, tasks: int = TASKS, queues: int = QUEUES) ->
         redis.Redis.from_url(server.url) as plain,
     ):
         _fill(client, tasks, queues)
-        url = f"http://127.0.0.1:{(port := free_ports(1)[0])}/metrics"
+        url = _page(port := free_ports(1)[0])
         words = ("metrics", "--port", str(port), "--url", server.url)
         processes.start("metrics", [sys.executable, "-m", "coordq", *words])
         page = wait_until(lambda: _get(url), "coordq metrics answers")
@@ -81,6 +85,10 @@ def _fill(client: Client, tasks: int, queues: int) -> None:
         client.bus.publish_many([(f"orders.{number}", 1) for number in range(CHANNELS)])
 
 
+def _page(port: int) -> str:
+    return f"http://127.0.0.1:{port}/metrics"
+
+
 def _get(url: str) -> str | None:
     with suppress(OSError), urlopen(url, timeout=60) as response:  # noqa: S310 - our own address
         return str(response.read().decode())
@@ -88,28 +96,62 @@ def _get(url: str) -> str | None:
 
 
 def drain(server: BenchmarkServer, tasks: int = DRAIN, rounds: int = ROUNDS) -> Figures:
-    """Drains tasks that do nothing: plainly, while scraped each second, and traced; in turns."""
-    rates: dict[str, list[float]] = {"plain": [], "metrics": [], "traced": [], "1 % traced": []}
+    """Drains tasks that do nothing: plainly, traced, and while scraped."""
     with _receiver() as endpoint:
         traced = {"OTEL_EXPORTER_OTLP_ENDPOINT": endpoint}
         sampled = {"OTEL_TRACES_SAMPLER": "traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0.01"}
-        for _ in range(rounds):
-            rates["plain"].append(_drain(server, tasks, {}))
-            with _scraping(port := free_ports(1)[0]):
-                rates["metrics"].append(
-                    _drain(server, tasks, {"COORDQ_WORKER_HEALTH_PORT": str(port)})
-                )
-        for _ in range(min(2, rounds)):
-            rates["traced"].append(_drain(server, tasks, traced))
-            rates["1 % traced"].append(_drain(server, tasks, traced | sampled))
-    plain, with_metrics, all_traced, some_traced = map(median, rates.values())
+        plain, all_traced, some_traced = (
+            _drain(server, tasks, variables) for variables in ({}, traced, traced | sampled)
+        )
     return {
         "drain without monitoring /s": plain,
-        "drain with metrics : without": with_metrics / plain,
+        "drain with metrics : without": median(_race(server, tasks) for _ in range(rounds)),
         "drain with all tasks traced : without": all_traced / plain,
         "drain with 1 % traced : without": some_traced / plain,
         "tracing adds to a task, us": 1e6 / all_traced - 1e6 / plain,
     }
+
+
+def _race(server: BenchmarkServer, tasks: int) -> float:
+    """Returns the speed of a scraped worker as a share of a plain one's.
+
+    A shared machine's speed varies by more than metrics cost, so the two run at the same time, and
+    on the same processor.
+    """
+    with ExitStack() as stack:
+        port, racers = free_ports(1)[0], []
+        for name, variables in (("plain", {}), ("scraped", {HEALTH_PORT: str(port)})):
+            url = f"{server.url}?ns={name}"
+            client = stack.enter_context(connect(url))
+            client.queues.pause("default")
+            enqueue(client, tasks)
+            run_times = stack.enter_context(closing(RunTimesFile(tasks)))
+            with _one_processor():
+                stack.enter_context(worker(url, run_times, variables=variables))
+            racers.append((client, run_times))
+        wait_until(lambda: "task_runs_total{" in (_get(_page(port)) or "") or None, "a scrape")
+        for client, _ in racers:
+            client.queues.resume("default")
+        stack.enter_context(_scraping(port))
+        moments = [[at for at, _ in run_times.wait_for(tasks)] for _, run_times in racers]
+    server.flush()
+    begin, end = max(map(min, moments)), min(map(max, moments))
+    plain, scraped = (sum(begin < at <= end for at in one) for one in moments)
+    return scraped / plain
+
+
+@contextmanager
+def _one_processor() -> Iterator[None]:
+    """Processes that start in the block stay on one processor. Only Linux can do that."""
+    if sys.platform != "linux":
+        yield
+        return
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(allowed)})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, allowed)
 
 
 def _drain(server: BenchmarkServer, tasks: int, variables: dict[str, str]) -> float:
@@ -127,11 +169,13 @@ def _drain(server: BenchmarkServer, tasks: int, variables: dict[str, str]) -> fl
 def _scraping(port: int) -> Iterator[None]:
     done = threading.Event()
 
-    def scrape_each_second() -> None:
-        while not done.wait(1):
-            _get(f"http://127.0.0.1:{port}/metrics")
+    def scrape_regularly() -> None:
+        pause_s = 1  # so that even a short drain is scraped
+        while not done.wait(pause_s):
+            _get(_page(port))
+            pause_s = SCRAPE_EVERY_S
 
-    thread = threading.Thread(target=scrape_each_second)
+    thread = threading.Thread(target=scrape_regularly)
     thread.start()
     try:
         yield

@@ -20,7 +20,7 @@ FILES = (
     *(f"{folder}/**/*.md" for folder in ("coordq", "docs", "lua", "scripts", "tests", "workers")),
     *(f"{folder}/**/*.py" for folder in ("coordq", "docs", "workers")),
     "lua/**/*.lua",
-    "scripts/deploy/*",
+    "scripts/deploy/**/*.*",
 )
 COMMANDS: dict[str, click.Command] = {"": cli, **dict(all_commands(cli))}
 MENTION = re.compile(

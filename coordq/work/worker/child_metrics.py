@@ -28,6 +28,7 @@ class ChildMetrics:
 
     def report(self) -> None:
         """Send what has changed, with the use of CPU and memory. Call it at each tick."""
+        metrics.record_pending_runs()
         before_s, self._cpu_s = self._cpu_s, sum(os.times()[:4])  # with processes that it has run
         usage = {"cpu_s": self._cpu_s - before_s, "memory_mb": rss_mb()}
         self._send({"event": "metrics", "changes": metrics.changes(self._sent), **usage})

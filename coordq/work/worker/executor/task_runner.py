@@ -251,7 +251,7 @@ class TaskRunner:
             counters.failed += 1
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:
-            metrics.record_run(active.claim.spec.name, outcome.kind, active.took_s)
+            metrics.pending_runs[active.claim.spec.name, outcome.kind].append(active.took_s)
         commit(active, outcome)
 
     def _deadline_ns(self, claim: Claim) -> int:
