@@ -102,7 +102,7 @@ def test_the_command_line_stays_small() -> None:
     """People find a command by reading the help, which stops working when there are hundreds."""
     commands = [path for path, one in all_commands(cli) if not isinstance(one, click.Group)]
 
-    assert len({path.split()[0] for path in commands}) <= 32
+    assert len({path.split()[0] for path in commands}) <= 34
     assert len(commands) <= 150
 
 

@@ -1,0 +1,190 @@
+"""Serves an ASGI application, and decides who may call it. The MCP and A2A servers share this."""
+
+from __future__ import annotations
+
+import hashlib
+import signal
+import socket
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import uvicorn
+from starlette.datastructures import Headers
+from starlette.responses import JSONResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from coordq.errors import InvalidSetting
+
+MAX_BODY_BYTES: Final = 2 << 20
+"""Room for the 1 MiB that the arguments of a task may have, and for escaping them."""
+MIN_TOKEN_LENGTH: Final = 16
+SHUTDOWN_S: Final = 5
+"""How long open requests and streams may continue after SIGTERM."""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The owner of a bearer token. The scope `write` includes `read`."""
+
+    name: str
+    can_write: bool
+
+
+LOCAL_CALLER: Final = Caller("local", can_write=True)
+"""Everybody, on a server without tokens."""
+
+
+def read_tokens(path: Path) -> dict[str, Caller]:
+    """Reads lines of `NAME read|write TOKEN`, and returns the callers by their tokens.
+
+    Raises:
+        InvalidSetting: The file is unreadable, has no token, or has an invalid line.
+
+    """
+    advice = (
+        "Write one caller on each line: a name, read or write, and a token of its own with at "
+        f"least {MIN_TOKEN_LENGTH} characters, such as the output of `openssl rand -hex 24`."
+    )
+    try:
+        lines = path.read_text().splitlines()
+    except (OSError, UnicodeError) as error:
+        raise InvalidSetting(f"The token file {path} cannot be read: {error}.") from None
+    callers: dict[str, Caller] = {}
+    for number, line in enumerate(lines, 1):
+        match line.split():
+            case [name, *_] if name.startswith("#"):
+                pass
+            case [name, "read" | "write" as scope, token] if (
+                len(token) >= MIN_TOKEN_LENGTH and token not in callers
+            ):
+                callers[token] = Caller(name, can_write=scope == "write")
+            case [_, *_]:
+                raise InvalidSetting(f"Line {number} of {path} is invalid. {advice}")
+    if not callers:
+        raise InvalidSetting(f"The token file {path} has no token. {advice}")
+    return callers
+
+
+@dataclass(frozen=True, slots=True)
+class AccessRules:
+    """Who may call a server."""
+
+    tokens: Mapping[str, Caller] = field(default_factory=dict, repr=False)
+    """If it is empty, no token is needed."""
+    allowed_hosts: Collection[str] = ()
+    """The names by which clients reach the server, besides `localhost` and IP addresses."""
+
+
+class AccessMiddleware:
+    """Checks `Host`, `Origin`, the bearer token and the size of the body of each request.
+
+    The application finds the `Caller` in `scope["coordq.caller"]`. The first two checks keep web
+    pages from calling a server on the user's machine, directly or by DNS rebinding.
+    """
+
+    def __init__(self, app: ASGIApp, rules: AccessRules) -> None:
+        self._app = app
+        self._hosts = {"localhost", *(host.lower() for host in rules.allowed_hosts)}
+        # Looking up a digest takes a time that says nothing about the token.
+        self._callers = {_digest(token): caller for token, caller in rules.tokens.items()}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        app = self._app
+        if scope["type"] == "http":
+            headers = Headers(scope=scope)
+            kind, _, token = headers.get("authorization", "").partition(" ")
+            known = self._callers.get(_digest(token.strip())) if kind.lower() == "bearer" else None
+            caller = scope["coordq.caller"] = known if self._callers else LOCAL_CALLER
+            app = self._refusal(headers, caller) or app
+        await app(scope, receive, send)
+
+    def _refusal(self, headers: Headers, caller: Caller | None) -> JSONResponse | None:
+        host, origin = headers.get("host", ""), headers.get("origin")
+        name = _host_name(f"//{host}")
+        if name not in self._hosts and not _is_address(name):
+            text = f"This server does not answer to {name!r}. If it should, add --allow-host."
+            return _error(421, "foreign-host", text)
+        if origin is not None and origin.partition("://")[2] != host:
+            return _error(403, "foreign-origin", f"Web pages from {origin} may not call coordq.")
+        if caller is None:
+            text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
+            return _error(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
+        if "transfer-encoding" in headers:
+            return _error(411, "length-required", "Send the body with a Content-Length header.")
+        if int(headers.get("content-length", 0)) > MAX_BODY_BYTES:
+            text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
+            return _error(413, "payload-too-large", text)
+        return None
+
+
+def _error(
+    status: int, code: str, message: str, headers: Mapping[str, str] | None = None
+) -> JSONResponse:
+    """A JSON-RPC error, which the clients of both protocols can show."""
+    error = {"code": -32000, "message": f"{code}: {message}"}
+    return JSONResponse({"jsonrpc": "2.0", "id": None, "error": error}, status, headers)
+
+
+def _digest(token: str) -> bytes:
+    return hashlib.sha256(token.encode()).digest()
+
+
+def _host_name(url: str) -> str:
+    try:
+        return urlsplit(url).hostname or ""
+    except ValueError:
+        return ""
+
+
+def _is_address(name: str) -> bool:
+    try:
+        ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str]:
+    """Opens the port, and returns the socket and its URL.
+
+    Raises:
+        InvalidSetting: The port is in use, or other machines could call without a token.
+
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host, port), family=family)
+    except OSError as error:
+        raise InvalidSetting(
+            f"Cannot listen on {host}:{port}: {error.strerror}. Choose another --host or --port."
+        ) from None
+    address, port = listener.getsockname()[:2]
+    if not rules.tokens and (rules.allowed_hosts or not ip_address(address).is_loopback):
+        listener.close()
+        raise InvalidSetting(
+            "With this --host or --allow-host, other machines could call the server without a "
+            "token. Give --token-file, or set COORDQ_TOKEN."
+        )
+    return listener, f"http://{f'[{host}]' if ':' in host else host}:{port}"
+
+
+async def serve(
+    app: ASGIApp, listener: socket.socket, rules: AccessRules, on_ready: Callable[[], None]
+) -> None:
+    """Serves `app` behind the access checks, until SIGINT or SIGTERM."""
+    config = uvicorn.Config(
+        AccessMiddleware(app, rules),
+        log_config=None,
+        access_log=False,
+        ws="none",
+        timeout_graceful_shutdown=SHUTDOWN_S,
+    )
+    server = uvicorn.Server(config)
+    for number in (signal.SIGINT, signal.SIGTERM):  # uvicorn raises the signal again at its end
+        signal.signal(number, server.handle_exit)
+    on_ready()
+    await server.serve([listener])
