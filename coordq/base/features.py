@@ -143,7 +143,10 @@ FEATURES: Final = {
         client={"plans": "coordq.coordination.plans.api:AsyncPlansAPI"},
         on_close={"plans": "close"},
         leader_services=("coordq.coordination.plans.services:PlanSnapshotter",),
-        parts={"read_plan_entry": "coordq.coordination.plans.memory_entry:read_plan_entry"},
+        parts={
+            "read_plan_entry": "coordq.coordination.plans.memory_entry:read_plan_entry",
+            "retain_plan_entry": "coordq.coordination.plans.memory_entry:retain_plan_entry",
+        },
     ),
     "rq": Feature(
         parts={

@@ -1,9 +1,12 @@
 --[[
 lib/plan_runs: which task or flow, its run, was started for an item of a plan.
 
-  HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms>"
+  HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of lib/finalize_task
   ZSET plan-starts:<plan>  items, by a number that grows with each start
+  STRING plan-item-removed:<incarnation>   refuses a start that was under way while its item was removed; expires
+
+An incarnation is the id of an edit that added the item. It tells the item from an earlier or later one with its id.
 
 A run is on the shard of its plan, so one script makes both it and its entry. Entries live as long as the plan: they
 prevent a second start and give the outcome after the run's own record has expired.
@@ -22,9 +25,12 @@ local function is_unfinished(id)
   return state == 'running' or state == 'retrying' or type(letter) == 'string' and string.find(letter, '[wdqrp]') ~= nil
 end
 
+local function removed_key(entry) return KEYS[1] .. 'plan-item-removed:' .. string.match(entry, '%S*$') end
+
 -- Returns the reply to a start that must not make a run, else nil. replaces: "" or the id of a run that has ended.
-local function refuse_start(item, replaces)
+local function refuse_start(item, replaces, entry)
   if redis.call('EXISTS', KEYS[1] .. 'plan:' .. ARGV[1]) == 0 then return { 'no-plan' } end
+  if redis.call('EXISTS', removed_key(entry)) == 1 then return { 'no-item' } end
   local id = run_of(item)
   if id and (replaces == '' or id ~= replaces or is_unfinished(id)) then return { 'started', id } end
   redis.call('ZCARD', starts_key) -- a key of another type fails here, before anything is written

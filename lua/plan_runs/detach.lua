@@ -6,17 +6,21 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  plan      its name
 ARGV[2]  item      its id
 ARGV[3]  run       the id of the run that the caller saw; a newer one stays
+ARGV[4]  removed   "1" if the item of that run was removed, else ""
 
 Returns  1
-         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+         an error STOPPED <who and why>: the fleet is read-only and the item was not removed, nothing was changed
 ]]
 --- @include lib/clock
 --- @include lib/read_only
 --- @include lib/plan_runs
-local refused = read_only_error()
+local refused = ARGV[4] == '' and read_only_error()
 if refused then return refused end
-if run_of(ARGV[2]) == ARGV[3] then
+local REMEMBERED_S = 86400
+local id, entry = run_of(ARGV[2])
+if id == ARGV[3] then
   redis.call('HDEL', runs_key, 'item:' .. ARGV[2], ARGV[3])
   redis.call('ZREM', starts_key, ARGV[2])
+  if ARGV[4] == '1' then redis.call('SET', removed_key(entry), '1', 'EX', REMEMBERED_S) end
 end
 return 1

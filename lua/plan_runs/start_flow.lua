@@ -11,6 +11,7 @@ ARGV[5...]         the arguments of flows/start
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
          {"no-plan"}      the plan was deleted
+         {"no-item"}      this incarnation of the item was removed
          else as flows/start
 ]]
 --- @include lib/start_flow
@@ -20,4 +21,4 @@ local function link_to_item()
   store_run(ARGV[2], ARGV[4], now)
 end
 
-return refuse_start(ARGV[2], ARGV[3]) or start_flow(link_to_item, unpack(ARGV, 5))
+return refuse_start(ARGV[2], ARGV[3], ARGV[4]) or start_flow(link_to_item, unpack(ARGV, 5))

@@ -11,6 +11,7 @@ ARGV[5...]         the arguments of tasks/enqueue for one task without a unique 
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
          {"no-plan"}      the plan was deleted
+         {"no-item"}      this incarnation of the item was removed
          else as tasks/enqueue
 ]]
 local requests_at, make_room = 5, nil
@@ -21,7 +22,7 @@ local requests_at, make_room = 5, nil
 --- @include lib/read_only
 --- @include lib/create_tasks
 --- @include lib/plan_runs
-local refused = refuse_start(ARGV[2], ARGV[3]) or ignore_read_only == '' and read_only_error()
+local refused = refuse_start(ARGV[2], ARGV[3], ARGV[4]) or ignore_read_only == '' and read_only_error()
 if refused then return refused end
 local answer = create_tasks()
 if answer[1] == 'ok' and answer[2] == '+' then store_run(ARGV[2], ARGV[4], now) end

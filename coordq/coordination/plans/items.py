@@ -22,7 +22,6 @@ from coordq.coordination.plans.shared_values import (
     free_field,
     item_not_found,
     label_write,
-    splices,
 )
 from coordq.errors import InvalidInput
 
@@ -124,8 +123,9 @@ class PlanItem(StateHandle):
     def update(self, **values: Any) -> None:
         """Changes attributes in one edit, which others see whole or not at all.
 
-        None restores the default. description: only the words that differ are edited. labels: all
-        that it should have. fields: free fields to set. reads: the items (`"design"`) or fields
+        None restores the default. description: replaces the whole text; of concurrent replacements
+        one is kept, and the others are conflicts. Use `text` for edits that merge. labels: all that
+        it should have. fields: free fields to set. reads: the items (`"design"`) or fields
         (`"design/status"`) that the item is based on; it is `stale` once they change, until reads
         are declared again. Raises InvalidInput (invalid-plan-edit), NotFound (plan-item-not-found)
         or PayloadTooLarge (256 KiB).
@@ -191,9 +191,8 @@ def item_writes(
 def _text_writes(state: ItemState, text: object) -> Iterator[FieldWrite]:
     if not isinstance(text, str):
         raise invalid(state.name, "description", text, "text")
-    if text != state.text or (text and not state.exists):
-        edits = splices(state.text, text) if state.exists else [[0, len(state.text), text]]
-        yield FieldWrite(state.name, "description", "splice", edits)
+    if text != state.text:
+        yield state.describe("set", text)
 
 
 def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:

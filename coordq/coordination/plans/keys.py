@@ -33,6 +33,11 @@ def plan_starts(root: str, name: str) -> str:
     return f"{root}plan-starts:{name}"
 
 
+def plan_item_removed(root: str, incarnation: str) -> str:
+    """Says that an item which had a run was removed from its plan: STRING, expires after a day."""
+    return f"{root}plan-item-removed:{incarnation}"
+
+
 def plan_refreshed(root: str, name: str) -> str:
     """Says that a replica has just followed the runs of a plan: STRING, expires."""
     return f"{root}plan-refreshed:{name}"

@@ -17,8 +17,8 @@ class PlanChange(JSONFields):
     field: str
     """Such as `status`, `labels`, `counters.minutes`, `fields.url`; `exists` for add and remove."""
     action: str
-    """`set` or `unset`; `add` or `discard` for a label; `increment`; `splice` for text; `conflict`
-    for a write that was not repeated after a trim."""
+    """`set` or `unset`; `add` or `discard` for a label; `increment`; `splice` for an edit of
+    `item.text`; `conflict` for a write that was not repeated after a trim."""
     value: Any
     """The new value, the label, the amount, or a list of `[start, deleted, inserted]`."""
     by: str
@@ -39,7 +39,8 @@ class PlanConflict(JSONFields):
     """`concurrent-write`: another write to the field, or the removal of the item, was kept.
     `not-repeated`: the field had changed when the writer came back across a trim.
     `stale-read`: `other`, which the item was based on, has changed or is stale itself.
-    `similar`: `other` has nearly the same title. Nothing is lost by the last two."""
+    `dependency-cycle`: the items in `kept` wait for each other; the item comes after `other`.
+    `similar`: `other` has nearly the same title. Nothing is lost by the last three."""
     item: str
     field: str
     kept: Any = None

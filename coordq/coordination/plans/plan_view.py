@@ -34,8 +34,9 @@ class PlanView:
     def add(self, item: str, /, **values: Any) -> PlanItem:
         """Adds an item; `PlanItem.update` describes the values and their errors.
 
-        Concurrent adds of one id give one item, with the fields of all. Raises InvalidInput
-        for a bad id (invalid-name), or if the plan has the item already (invalid-plan-edit).
+        Concurrent adds of one id give one item, with the fields of all. An item that gets the id
+        of a removed one is new, and has neither its fields nor its run. Raises InvalidInput for a
+        bad id (invalid-name), or if the plan has the item already (invalid-plan-edit).
         """
         with self._replica.lock:
             generation = self._replica.generation
@@ -46,7 +47,7 @@ class PlanView:
                     code="invalid-plan-edit",
                     item=item,
                 )
-            writes = item_writes(generation, state, {"description": "", **values})
+            writes = item_writes(generation, state, values)
             self._replica.edit([FieldWrite(item, "exists", "set", value=True), *writes])
             return PlanItem(self._replica, item)
 
@@ -124,7 +125,7 @@ class PlanView:
         return PlanView(self._replica.at(round(time * 1000)))
 
     def conflicts(self) -> list[PlanConflict]:
-        """The lost writes, the reads that are stale now, and the items with similar titles."""
+        """The lost writes, and the stale reads, cycles and similar titles that there are now."""
         return self._replica.conflicts()
 
     def digest(self) -> str:

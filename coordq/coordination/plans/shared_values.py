@@ -5,12 +5,9 @@ Each object is a live handle: a read gives a copy of the current value, and a wr
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
 from contextlib import contextmanager
-from difflib import SequenceMatcher
-from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from coordq.base.names import KEY_MAX
 from coordq.base.number_validation import is_whole
@@ -20,9 +17,6 @@ from coordq.errors import NotFound
 if TYPE_CHECKING:
     from coordq.coordination.plans.crdt.item_state import ItemState
     from coordq.coordination.plans.crdt.replica import Replica
-
-_WORDS_COMPARED_MAX: Final = 2000
-"""Longer texts are compared by lines: the time for it grows with the square."""
 
 
 def item_not_found(item: object) -> NotFound:
@@ -184,6 +178,7 @@ class SharedSet(StateHandle, MutableSet[str]):
 class SharedText(StateHandle):
     """Text in which concurrent edits all survive. Positions count as in Python's `str`.
 
+    If another agent replaces the whole description at the same time, the edit is a conflict.
     Edits raise InvalidInput (invalid-plan-edit) for a position outside the text.
     """
 
@@ -208,7 +203,8 @@ class SharedText(StateHandle):
                 wanted = f"a position and a length within its {size} characters"
                 raise invalid(self._name, "description", (start, length), wanted)
             if length or text:
-                self._write("description", "splice", [[None if at_end else start, length, text]])
+                splice = [None if at_end else start, length, text]
+                self._replica.edit([state.describe("splice", [splice])])
 
     def __str__(self) -> str:
         return str(self._read("description"))
@@ -218,17 +214,3 @@ class SharedText(StateHandle):
 
     def __repr__(self) -> str:
         return f"SharedText({str(self)!r})"
-
-
-def splices(old: str, new: str) -> list[list[Any]]:
-    """The edits that turn one text into another, last first. They replace whole words."""
-    for pattern in (r"\w+|\W", r"[^\n]*\n|[^\n]+", r"(?s).+"):
-        before, after = re.findall(pattern, old), re.findall(pattern, new)
-        if max(len(before), len(after)) <= _WORDS_COMPARED_MAX:
-            break
-    starts = [0, *accumulate(map(len, before))]
-    return [
-        [starts[start], starts[end] - starts[start], "".join(after[first:last])]
-        for tag, start, end, first, last in SequenceMatcher(None, before, after).get_opcodes()[::-1]
-        if tag != "equal"
-    ]

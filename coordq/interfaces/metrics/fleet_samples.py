@@ -38,7 +38,13 @@ EVENTS: Final = (
 
 `bus-group-abandoned` counts those events `bus-group-dropped` whose reason is `abandoned`."""
 _BREAKER_EVENTS: Final = {"open": "opened", "half-open": "half-open", "closed": "closed"}
-_CONFLICTS: Final = ("concurrent-write", "not-repeated", "stale-read", "similar")
+_CONFLICTS: Final = (
+    "concurrent-write",
+    "not-repeated",
+    "stale-read",
+    "dependency-cycle",
+    "similar",
+)
 
 
 class FleetReader:

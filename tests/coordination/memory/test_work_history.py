@@ -134,6 +134,41 @@ def test_snapshots_outlive_their_plan(client: Client) -> None:
     assert client.memory.search("release") == []
 
 
+def test_only_the_latest_snapshots_of_a_plan_are_kept(client: Client) -> None:
+    """The leader's snapshots count too, and a busy plan does not displace a quiet one."""
+    client.plans.open("quiet", me="ada").close()
+    with client.plans.open("busy", me="ada") as plan:
+        item = plan.add("docs")
+        plan.sync()
+        run_round(client, PlanSnapshotter())
+        for progress in range(1, 27):
+            item.update(progress=progress)
+            plan.sync()
+            client.memory.snapshot_plan("busy")
+
+    found = client.memory.plan_snapshots("busy", limit=100)
+    assert [one.data["items"]["docs"]["progress"] for one in found] == list(range(26, 2, -1))
+    assert len(client.memory.plan_snapshots("quiet")) == 1
+
+
+def test_snapshots_of_many_plans_leave_room_for_other_entries(
+    new_server: Callable[..., Server],
+) -> None:
+    """Together they would need more than the memory's share of this Redis."""
+    with coordq.connect(new_server(maxmemory="8mb").url) as client:
+        for name in map("plan-{}".format, range(5)):
+            with client.plans.open(name, me="ada") as plan:
+                for number in range(100):
+                    plan.add(f"item-{number}", title="é" * 200)
+                for _ in range(10):
+                    plan.counter("rounds").add()
+                    plan.sync()
+                    client.memory.snapshot_plan(name)
+
+        assert client.memory.add("a lesson", data={"log": "x" * 200_000}).created
+        assert client.memory.plan_snapshots("plan-4")
+
+
 def test_a_blocked_claim_gets_solutions_and_not_failures(client: Client) -> None:
     """Sixty failures fit the blocker as well, and so does another agent's own note."""
     solution = client.memory.add_solution("no space in the build cache", "Run prune first")

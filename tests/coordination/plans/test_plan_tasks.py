@@ -16,6 +16,7 @@ import coordq
 from coordq import Client, Flow, Plan, TaskOptions
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
+from coordq.coordination.plans.runs.model import ItemStart
 from coordq.engine import keys, scripts
 from coordq.errors import Conflict, CoordqError, QueueFull, ReadOnly
 from coordq.work.flows.calls import stage_pages
@@ -182,9 +183,9 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     request, staged = runs.task_request("build", None, TaskOptions()), flow.plan()
     client.engine.run(next(stage_pages(staged)))
     calls: list[Any] = [
-        runs.start_task_call("a", request),
-        runs.start_flow_call("b", staged, "", TaskOptions()),
-        runs.detach_call("a", request.id),
+        runs.start_task_call(ItemStart("a", "w#1"), request),
+        runs.start_flow_call(ItemStart("b", "w#2"), staged, TaskOptions()),
+        runs.detach_call("a", request.id, removed=True),
         runs.get_call(["a", "b"]),
     ]
     replies = []

@@ -107,13 +107,14 @@ def test_shared_values_merge(*, trimmed: bool) -> None:
 
 
 def test_two_edit_one_text() -> None:
-    """Giving a whole description edits only the words that differ."""
+    """Edits by position merge, and the text that both started from appears once."""
     ada, bob = pair()
-    ada.plan["docs"].update(description="😀 two 3")
+    ada.plan["docs"].text.delete(0, 3)
+    ada.plan["docs"].text.insert(0, "😀")
     bob.plan["docs"].text.insert(5, "w")
     exchange(ada, bob)
 
-    assert (ada.plan["docs"].description, ada.conflicts()) == ("😀 twwo 3", [])
+    assert (ada.plan["docs"].description, ada.conflicts()) == ("😀 twwo three", [])
 
 
 @pytest.mark.parametrize(("window_ms", "expected"), [(0, 0), (1, 1)])

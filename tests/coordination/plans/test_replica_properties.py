@@ -96,6 +96,8 @@ class Network:
             one.plan.add("b", reads=["a"], **values)
         elif number % 3 == 0:
             one.plan.remove("b")
+        elif number % 5 == 0:
+            one.plan["b"].text.insert(len(one.plan["b"].text) // 2, f"<{self.step}>")
         else:
             one.plan["b"].update(progress=number % 5 or None, **values)
             one.plan["b"].counter("n").add()

@@ -165,6 +165,7 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
 
         The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
         status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
+        At most 24 of a plan are kept, and fewer when those of all plans exceed their budget.
         """
         view = self._memory.using(SNAPSHOT_NAMESPACE)
         found = await view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)
@@ -176,7 +177,10 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         Raises NotFound (plan-not-found).
         """
         make_entry = await features.load_operation_async("read_plan_entry")(self._engine, plan)
-        return await self._engine.run(calls.add(await run_in_thread(make_entry)))
+        entry = await run_in_thread(make_entry)
+        added = await self._engine.run(calls.add(entry))
+        await features.load_operation_async("retain_plan_entry")(self._engine, entry)
+        return added
 
     async def add_solution(
         self, blocker: str, solution: str, *, importance: float = 0.7, scope: str | None = None

@@ -8,7 +8,7 @@ from typing import Final
 
 from coordq.coordination.plans.crdt.edits import both_from_tasks, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
-from coordq.coordination.plans.crdt.item_state import AppliedWrite
+from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite
 from coordq.coordination.plans.model import PlanConflict
 
 KEPT_BYTES: Final = 256 * 1024
@@ -27,7 +27,8 @@ class LostWrites:
         self._read = 0
         self._unchecked: dict[str, list[AppliedWrite]] = defaultdict(list)
         self._own_items: set[str] = set()
-        self._by_field: dict[tuple[str, str], _ByPeer] = defaultdict(dict)
+        self._by_field: dict[tuple[str, str, bool], _ByPeer] = defaultdict(dict)
+        """By item, field, and whether they are splices, which do not conflict with each other."""
         self._by_item: dict[str, _ByPeer] = defaultdict(dict)
         self._removals: dict[str, _ByPeer] = defaultdict(dict)
         self._pairs: dict[_WriteKey, tuple[AppliedWrite, AppliedWrite]] = {}
@@ -92,16 +93,32 @@ class LostWrites:
         own, rivals = [self._by_item[item]], [self._removals[item]]
         if new.write.removes_item:
             own, rivals = rivals, own
-        elif action in {"set", "unset"}:
-            own.append(self._by_field[item, field])
-            rivals.append(self._by_field[item, field])
+        elif action in {"set", "unset", "splice"}:
+            own.append(self._by_field[item, field, action == "splice"])
+            rivals.append(self._by_field[item, field, False])
+            if field == "description" and action == "set":
+                rivals.append(self._by_field[item, field, True])
         for old in self._concurrent(new, rivals):
             lost, kept = (old, new) if old.position < new.position else (new, old)
-            if lost.write.removes_item and kept.write.field != "exists":
+            beats_any = lost.write.removes_item and kept.write.field != "exists"
+            if beats_any or kept.write.action == "splice":
                 lost, kept = kept, lost
-            self._note(lost, kept)
+            if kept.write.field == "exists" or self._overwrites(kept, lost):
+                self._note(lost, kept)
         for by_peer in own:
             by_peer.setdefault(new.position.peer, []).append(new)
+
+    def _overwrites(self, kept: AppliedWrite, lost: AppliedWrite) -> bool:
+        """Whether a write to a field takes away the effect of a concurrent one."""
+        has_seen = self._generation.document.has_seen
+        removals = (one for own in self._removals[kept.write.item].values() for one in own)
+        missed = [one.position for one in removals if not has_seen(kept.position, one.position)]
+        if any(has_seen(lost.position, one) for one in missed):
+            return False  # `kept` was made in an earlier incarnation, and has lost to its removal
+        if lost.write.action != "splice":
+            return True
+        text_set_at = self._generation.positions.get(lost.write.observed[0], IN_SNAPSHOT)
+        return kept.position > text_set_at and kept.write.text_name != lost.write.text_name
 
     def _concurrent(self, new: AppliedWrite, rivals: list[_ByPeer]) -> Iterator[AppliedWrite]:
         has_seen = self._generation.document.has_seen
@@ -114,7 +131,7 @@ class LostWrites:
                         yield old
 
     def _note(self, lost: AppliedWrite, kept: AppliedWrite) -> None:
-        same = lost.write == kept.write and to_json(lost.write) == to_json(kept.write)
+        same = lost.write[:4] == kept.write[:4] and to_json(lost.write[3]) == to_json(kept.write[3])
         kept_by = lost.write.value["kept_by"] if lost is kept else kept.by
         if (same and lost is not kept) or both_from_tasks(lost.by, kept_by):
             return

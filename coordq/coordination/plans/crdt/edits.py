@@ -53,7 +53,21 @@ class FieldWrite(NamedTuple):
     action: str
     value: Any = None
     observed: Sequence[str] = ()
-    """For a label: the edits that had added it, as far as the writer knew."""
+    """For a label: the edits that had added it, as far as the writer knew. For a description: the
+    edit that had set it, and for a splice also the `text_name` of that write."""
+
+    @property
+    def adds_item(self) -> bool:
+        """Whether it adds its item."""
+        return self.field == "exists" and self.action == "set"
+
+    @property
+    def text_name(self) -> str:
+        """For a description, the text that it sets or splices. Equal replacements share one."""
+        if self.action == "splice":
+            return self.observed[1]
+        version = hash_of(self.value, list(self.observed)) if self.observed else ""
+        return f"{version}:{self.item}"
 
     @property
     def removes_item(self) -> bool:
@@ -176,8 +190,11 @@ def _broken_rule(write: FieldWrite) -> str | None:
     elif action == "increment":
         valid = group == ("counters", ".") and is_number(value, -AMOUNT_MAX, AMOUNT_MAX)
         wanted = "a number from -2**53 to 2**53"
-    elif action == "splice":
-        valid = field == "description" and has_shape(value, [[(int, str, None)]])
+    elif field == "description" and action in {"set", "splice"}:
+        valid = has_shape(value, str if action == "set" else [[(int, str, None)]])
+        valid = valid and has_shape(observed, [str]) and is_json(observed)
+        valid = valid and len(observed) == 1 + (action == "splice")
+        wanted = "text"
     elif action == "conflict":
         valid = has_shape(value, {"kept": object, "lost": object, "kept_by": str})
     else:

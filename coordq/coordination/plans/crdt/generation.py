@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from coordq.base.untrusted_data import log_unreadable
 from coordq.coordination.plans.crdt.edit_order import compare_trimmed, extended_order
-from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, read_edit
+from coordq.coordination.plans.crdt.edits import PlanEdit, hash_of, read_edit
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
 from coordq.coordination.plans.crdt.loro_document import Clock, EditPosition, LoroDocument
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot
@@ -66,6 +66,8 @@ class PlanGeneration:
         self._unapplied: dict[str, list[AppliedWrite]] = {}
         """Writes wait here until their item is used: parsing it costs the most."""
         self._created: dict[str, EditPosition] = {}
+        self._spliced: set[str] = set()
+        """The texts that loro has changed; any other is the value of the write that set it."""
 
     def item(self, name: str) -> ItemState:
         """The state of an item or a shared value; an empty one if there is none."""
@@ -84,9 +86,17 @@ class PlanGeneration:
         if name not in self._changed:
             self._items[name] = self._parsed(name)
             self._changed[name] = self._items[name].copy_values()
-        for applied in self._unapplied.pop(name, ()):
-            self._items[name].apply(applied)
-        return self._items[name]
+        state, writes = self._items[name], self._unapplied.pop(name, ())
+        for applied in writes:
+            state.apply(applied, self.document.has_seen)
+        if any(one.write.field in {"description", "exists"} for one in writes):
+            self._update_text(state)
+        return state
+
+    def _update_text(self, state: ItemState) -> None:
+        write = state.text_write.write
+        is_spliced = self._spliced and write.text_name in self._spliced
+        state.set_text(self.document.text(write.text_name) if is_spliced else write.value)
 
     def _apply_all(self) -> None:
         for name in list(self._unapplied):
@@ -114,12 +124,24 @@ class PlanGeneration:
             rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
         return (rest + sum(self._items[one].content_hash() for one in self._changed)) % (1 << 128)
 
+    def first_texts(self, edit: PlanEdit) -> Iterator[tuple[Clock, bytes]]:
+        """The deltas to merge before an edit splices a text for the first time, with their clocks.
+
+        They have to travel with the edit. The texts of the snapshot need none.
+        """
+        for write in edit.writes:
+            if write.action == "splice" and (name := write.text_name) not in self._spliced:
+                peer = int(hash_of(name), 16) // 2 + 1
+                if write.observed[0] and (text := self.item(write.item).text):
+                    body = self.document.first_text(name, text, peer)
+                    yield {peer: len(text)}, self.checksum(body) + body
+
     def commit(self, edit: PlanEdit, text: str) -> None:
         """Makes a valid edit of this replica. text: its JSON."""
         for write in edit.writes:
             if write.action == "splice":
-                merged = self.document.splice(write.item, write.value)
-                self._item_to_change(write.item).set_text(merged)
+                self.document.splice(write.text_name, write.value)
+                self._spliced.add(write.text_name)
         position = self.document.commit(text, self.next_counter)
         self.next_counter = position.counter + 1
         self._apply(_log_entry(position, edit))
@@ -152,8 +174,10 @@ class PlanGeneration:
                     refused += 1
                 else:
                     self._apply(entry)
-        for name in {name for batch in batches for name in batch.texts}:
-            self._item_to_change(name).set_text(self.document.text(name))
+        texts = {name for batch in batches for name in batch.texts}
+        self._spliced |= texts
+        for name in texts:
+            self._update_text(self._item_to_change(name.partition(":")[2]))
         return refused + len(parts) - len(intact)
 
     def _apply(self, entry: _LogEntry) -> None:
@@ -163,24 +187,13 @@ class PlanGeneration:
         if latest >= self.writers.get(writer, latest):
             self.writers[writer] = latest
         for applied in writes:
-            item, field, action, _, _ = applied.write
-            if action == "splice" and writes[0].write.field == "exists":
-                self._note_first_text(position, applied.write)
+            item, field = applied.write[:2]
             self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
             if item not in self.base.lines:
                 self._created[item] = min(position, self._created.get(item, position))
             if field.startswith("reads."):
                 self.readers.add(item)
-
-    def _note_first_text(self, position: EditPosition, write: FieldWrite) -> None:
-        """Notes the description of an added item, if its writer knew no earlier item of that id."""
-        history = self.item(write.item).history
-        earlier = [one.position for one in history if one.position < position]
-        match write.value:
-            case [[0, 0, str(text)]] if text and write.item not in self.base.lines:
-                if not any(self.document.has_seen(position, one) for one in earlier):
-                    self.document.note_first_text(write.item, text, position)
 
     def compare(self, one: str, other: str) -> CausalRelation:
         """What one edit is to another, by their ids."""
@@ -220,6 +233,7 @@ class PlanGeneration:
                 lines[name] = self.base.lines[name]
             elif self._items[name].content_hash():
                 lines[name] = self._items[name].line()
+        texts = {name: self._items[name].text for name in self._changed}
         writers = sorted(self.writers.items(), key=lambda one: (-one[1][1], one[0]))
         kept = max(WRITERS_KEPT, sum(at == self.base.generation for _, (_, at) in writers))
         return PlanSnapshot(
@@ -232,5 +246,5 @@ class PlanGeneration:
             conflicts=conflicts,
             lines=lines,
             order=extended_order(self.base.order, self.document, self.positions),
-            texts=self.document.export_texts(lines),
+            texts=self.document.export_texts(lines, texts),
         )

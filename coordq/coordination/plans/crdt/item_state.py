@@ -1,12 +1,17 @@
 """The state of one item or shared value: the result of its writes, in any causal order.
 
 Fields are last-writer-wins registers, labels an observed-remove set, counters sums (Shapiro et al.,
-"A comprehensive study of Convergent and Commutative Replicated Data Types", 2011).
+"A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). A description is
+a register too; loro merges the splices that were made in the text of its last write.
+
+An item that is removed and added again is a new *incarnation*. It is identified by the edits that
+have added it: several, if agents added it concurrently.
 """
 
 from __future__ import annotations
 
 from bisect import bisect, insort
+from collections.abc import Callable
 from copy import deepcopy
 from fractions import Fraction
 from operator import attrgetter
@@ -52,28 +57,33 @@ class ItemState:
     """The values and the history of one item or shared value."""
 
     __slots__ = (
-        "_added",
         "_hash",
         "_removed",
+        "added_by",
         "counters",
         "history",
         "labels",
         "name",
         "registers",
         "text",
+        "text_write",
     )
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, text: str = "") -> None:
         self.name = name
         self.registers: dict[str, AppliedWrite] = {}
         self.labels: dict[str, set[str]] = {}
         """For each label, the edits that have added it and that no removal has observed."""
         self.counters: dict[str, Fraction] = {}
         """Fractions, because a sum of floats depends on its order."""
-        self.text = ""
+        self.text = text
+        first = FieldWrite(name, "description", "set", text)
+        self.text_write = AppliedWrite(IN_SNAPSHOT, first, "", "", 0)
+        """The write that has set the description; `text` has its splices too."""
+        self.added_by: dict[str, EditPosition] = {}
+        """The edits that have added this incarnation of the item."""
         self.history: list[AppliedWrite] = []
         self._removed = IN_SNAPSHOT
-        self._added: EditPosition | None = None
         self._hash: int | None = None
 
     @property
@@ -112,6 +122,8 @@ class ItemState:
 
     def has(self, write: FieldWrite) -> bool:
         """Whether a write would set a field to what it holds already."""
+        if write.field == "description":
+            return write.action == "set" and write.value == self.text
         found = self.current(write.field)
         if write.action == "set" and found:
             held = found.write.value
@@ -143,36 +155,44 @@ class ItemState:
         """Takes the description as loro has merged it."""
         self.text, self._hash = text, None
 
-    def apply(self, applied: AppliedWrite) -> None:
+    def describe(self, action: str, value: Any) -> FieldWrite:
+        """A write that replaces ("set") or splices the description as it is now."""
+        last = self.text_write
+        observed = [last.edit] if action == "set" else [last.edit, last.write.text_name]
+        return FieldWrite(self.name, "description", action, value, observed)
+
+    def apply(
+        self, applied: AppliedWrite, has_seen: Callable[[EditPosition, EditPosition], bool]
+    ) -> None:
         """Applies a write whose predecessors have been applied."""
         self._hash = None
         insort(self.history, applied, key=_POSITION)
         if self._removed is IN_SNAPSHOT and applied.write.field != "exists":
             self._merge(applied)  # the usual case
-        elif applied.position >= self._removed:
-            self._apply_with_removals(applied)
-
-    def _apply_with_removals(self, applied: AppliedWrite) -> None:
-        """For a write that adds or removes the item, and for any write after a removal."""
-        if applied.write.removes_item:
-            self._removed = applied.position
-        elif applied.write.field != "exists" or self._removed == IN_SNAPSHOT:
-            if self._removed == IN_SNAPSHOT or (self._added and self._added <= applied.position):
-                self._merge(applied)
             return
-        # After a removal, only the writes from the next addition on count.
-        self.registers, self.labels, self.counters, self._added = {}, {}, {}, None
-        for later in self.history[bisect(self.history, self._removed, key=_POSITION) :]:
-            if not self._added and later.write[1:3] == ("exists", "set"):
-                self._added = later.position
-            if self._added:
-                self._merge(later)
+        writes = [applied] if applied.position > self._removed else []
+        if writes and applied.write.removes_item:
+            self._removed = applied.position
+            self.registers, self.labels, self.counters, self.added_by = {}, {}, {}, {}
+            empty = FieldWrite(self.name, "description", "set", "", ["removed", applied.edit])
+            self.text_write = applied._replace(write=empty)
+            writes = self.history[bisect(self.history, self._removed, key=_POSITION) :]
+        for one in writes:
+            if one.write.adds_item:
+                self.added_by[one.edit] = one.position
+            # A writer who had not seen the addition has edited an earlier incarnation.
+            if any(
+                one.position == added or has_seen(one.position, added)
+                for added in self.added_by.values()
+            ):
+                self._merge(one)
 
     def _merge(self, applied: AppliedWrite) -> None:
         _, field, action, value, observed = applied.write
-        if action in {"set", "unset"}:
-            if applied.position >= self.registers.get(field, applied).position:
-                self.registers[field] = applied
+        if field == "description" and action == "set":
+            self.text_write = max(applied, self.text_write, key=_POSITION)
+        elif action in {"set", "unset"}:
+            self.registers[field] = max(applied, self.registers.get(field, applied), key=_POSITION)
         elif action == "increment":
             if total := self.counters.pop(field, 0) + Fraction(str(value)):
                 self.counters[field] = total
@@ -194,23 +214,27 @@ class ItemState:
         ]
         labels = {label: sorted(adds) for label, adds in self.labels.items()}
         counters = {field: total.as_integer_ratio() for field, total in self.counters.items()}
-        return to_json([history, labels, counters, self.text]).encode()
+        last_add = self.current("exists")
+        other_adds = sorted(self.added_by.keys() - {last_add and last_add.edit})
+        return to_json([history, labels, counters, self.text, *other_adds]).encode()
 
     @classmethod
     def read(cls, name: str, line: bytes) -> ItemState:
         """Parses `line`. Raises ValueError, TypeError or ArithmeticError."""
-        state = cls(name)
-        history, labels, counters, text = read_json(line)
+        history, labels, counters, text, *adds = read_json(line)
+        state = cls(name, text)
         for field, action, value, edit, by, at_ms, current in history:
             writer, number = str.split(edit, "#")
             check_origin(writer, int(number), by, at_ms)
-            write = check_write(FieldWrite(name, field, action, value))
+            write = FieldWrite(name, field, action, value)
+            check_write(state.describe(action, value) if field == "description" else write)
             state.history.append(AppliedWrite(IN_SNAPSHOT, write, edit, by, at_ms))
             if current:
                 state.registers[field] = state.history[-1]
         if not isinstance(text, str) or not is_json([text, labels, list(counters)]):
             raise ValueError("its text is not valid")
-        state.text = text
+        if last_add := state.current("exists"):
+            state.added_by = dict.fromkeys([last_add.edit, *check_shape(adds, [str])], IN_SNAPSHOT)
         state.labels = {key: set(adds) for key, adds in check_shape(labels, {str: [str]}).items()}
         state.counters = {key: Fraction(top, bottom) for key, (top, bottom) in dict.items(counters)}
         return state

@@ -6,7 +6,7 @@ So errors become UnrecognizedData here, and a document that a delta has broken i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -38,7 +38,7 @@ class EditPosition(NamedTuple):
 
 
 class ImportResult(NamedTuple):
-    """What deltas have added: edits in causal order, and the items whose text has changed."""
+    """What deltas have added: edits in causal order, and the names of the changed texts."""
 
     edits: list[tuple[EditPosition, Any]]
     texts: set[str]
@@ -87,8 +87,6 @@ class LoroDocument:
         self._unsaved: tuple[int, int] | None = None
         """The counters of own edits that `_applied` lacks; only a merge needs them there."""
         self._waiting: dict[tuple[bytes, ...], Clock] = {}
-        self._first_texts: dict[str, dict[str, set[tuple[int, int]]]] = {}
-        """By item and text, the peer and the counter at which each copy of it starts."""
         self._last_vector: tuple[EditPosition, Any] | None = None
         """`has_seen` is asked about one edit many times in a row."""
         self._rebuild()
@@ -156,56 +154,29 @@ class LoroDocument:
         return {peer: end for peer, (_, end) in vector.to_spans().inner().items()}
 
     @_converted_errors()
-    def splice(self, item: str, splices: Iterable[Sequence[Any]]) -> str:
-        """Edits the text of an item as part of the next commit, and returns the new text."""
-        text = self._attached_doc().get_text(f"t:{item}")
-        shown = self._shown(item)  # It stays valid, because the last splice comes first.
-        for start, deleted, inserted in splices:
-            end = sum(map(len, shown))
-            first, at = end if start is None else start, 0
-            for part in reversed(shown):
-                end -= len(part)
-                if cut := part[max(0, first - end) : max(0, first + deleted - end)]:
-                    text.splice(cut.start, len(cut), "")
-                if end <= first <= end + len(part):
-                    at = part.start + first - end
-            text.splice(at, 0, inserted)
-        return self.text(item)
+    def first_text(self, name: str, text: str, peer: int) -> bytes:
+        """A delta that gives a text its first characters. All who make it get the same one.
 
-    def note_first_text(self, item: str, text: str, position: EditPosition) -> None:
-        """Notes that an edit has created an item with this text. Equal ones are shown once."""
-        copies = self._first_texts.setdefault(item, {}).setdefault(text, set())
-        copies.add((position.peer, position.counter - len(text)))
+        So the text appears once, however many replicas merge their own copy of this delta.
+        """
+        fresh = self._loro.LoroDoc()
+        fresh.peer_id = peer
+        fresh.get_text(f"t:{name}").insert(0, text)
+        fresh.commit()
+        everything = self._loro.ExportMode.Updates(self._loro.VersionVector())
+        return bytes(fresh.export(everything)[len(_HEADER) :])
 
     @_converted_errors()
-    def text(self, item: str) -> str:
-        """The text of an item."""
-        whole = self._attached_doc().get_text(f"t:{item}").to_string()
-        return "".join(whole[part.start : part.stop] for part in self._shown(item))
+    def splice(self, name: str, splices: Iterable[Sequence[Any]]) -> None:
+        """Edits a text as part of the next commit."""
+        text = self._attached_doc().get_text(f"t:{name}")
+        for start, deleted, inserted in splices:
+            text.splice(text.len_unicode if start is None else start, deleted, inserted)
 
-    def _shown(self, item: str) -> list[range]:
-        """The parts of loro's text to show. Of equal first texts: the edited ones, or else one."""
-        text = self._attached_doc().get_text(f"t:{item}")
-        hidden: list[int] = []
-        for first, copies in self._first_texts.get(item, {}).items():
-            if len(copies) > 1:
-                starts = list(self._unedited(text, first, copies))
-                for start in starts[1:] if len(starts) == len(copies) else starts:
-                    hidden += start, start + len(first)
-        bounds = [0, *sorted(hidden), text.len_unicode]
-        return list(map(range, bounds[::2], bounds[1::2]))
-
-    def _unedited(self, text: Any, first: str, copies: set[tuple[int, int]]) -> Iterator[int]:
-        whole, start, last = text.to_string(), 0, len(first) - 1
-        while (start := whole.find(first, start)) >= 0:
-            ends = [
-                (text.get_cursor(start + at, self._loro.Side.Middle).id, at) for at in (0, last)
-            ]
-            origins = {(end.peer, end.counter - at) for end, at in ends}
-            if len(origins) == 1 and origins <= copies:
-                yield start
-                start += last
-            start += 1
+    @_converted_errors()
+    def text(self, name: str) -> str:
+        """A text with all of its splices."""
+        return str(self._attached_doc().get_text(f"t:{name}").to_string())
 
     @_converted_errors()
     def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
@@ -239,13 +210,15 @@ class LoroDocument:
         return bytes(self._doc.export(self._loro.ExportMode.UpdatesInRange(spans))[len(_HEADER) :])
 
     @_converted_errors()
-    def export_texts(self, items: Mapping[str, Any]) -> bytes:
-        """A new document with the texts of these items, without their history."""
+    def export_texts(self, items: Container[str], changed: Mapping[str, str]) -> bytes:
+        """A new document with the texts of these items, each as `:<item>` and without history."""
         fresh = self._loro.LoroDoc()
         fresh.peer_id = 0
-        for name, text in sorted(self._attached_doc().get_deep_value().items()):
-            if text and isinstance(text, str) and name.startswith("t:") and name[2:] in items:
-                fresh.get_text(name).insert(0, self.text(name[2:]))
+        texts = self._attached_doc().get_deep_value()
+        texts |= {f"t::{item}": text for item, text in changed.items()}
+        for name, text in sorted(texts.items()):
+            if text and isinstance(text, str) and name.startswith("t::") and name[3:] in items:
+                fresh.get_text(name).insert(0, text)
         fresh.commit()
         return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
 
@@ -335,7 +308,7 @@ class LoroDocument:
         return ImportResult(sorted(edits + cached) if cached else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
-        edits, items = [], set()
+        edits, texts = [], set()
         for change in log["changes"]:
             first, index = change["id"].split("@")
             peer, offset = int(log["peers"][int(index)]), change["lamport"] - int(first)
@@ -345,12 +318,12 @@ class LoroDocument:
                     position = EditPosition(offset + counter, peer, counter)
                     edits.append((position, operation["content"]["value"]))
                 elif container.startswith(_TEXT_ID) and container.endswith(":Text"):
-                    items.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
+                    texts.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
                 else:
                     raise ValueError("a delta changes something that is no part of a plan")
-        for item in items:  # a forged text fails here, and is refused
-            self._attached_doc().get_text(f"t:{item}").to_string()
-        return ImportResult(sorted(edits), items)
+        for name in texts:  # a forged text fails here, and is refused
+            self.text(name)
+        return ImportResult(sorted(edits), texts)
 
 
 def includes(clock: Clock, other: Clock) -> bool:

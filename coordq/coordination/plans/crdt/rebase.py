@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
+from coordq.coordination.plans.crdt.loro_document import Clock
 
 
 @dataclass(slots=True)
@@ -17,6 +18,10 @@ class OwnEdit:
     edit: PlanEdit
     found: list[str | None]
     """For each write, the `precondition` at the time."""
+    added_by: tuple[str, ...]
+    """The incarnation of the item that it has edited; an edit changes only one item."""
+    first_texts: Clock
+    """What `PlanGeneration.first_texts` has added to the document for it."""
     serial: int
     """It grows with each commit, also of a repeated edit; acknowledgements name it."""
     peer: int
@@ -32,8 +37,8 @@ def precondition(state: ItemState, write: FieldWrite) -> str | None:
         return None
     if write.removes_item:
         return f"{state.content_hash():x}"
-    if write.action == "splice":
-        appends = all(start is None for start, _, _ in write.value)
+    if write.field == "description" and write.action != "conflict":
+        appends = write.action == "splice" and all(start is None for start, _, _ in write.value)
         return hash_of(state.text) if state.text and not appends else None
     current = state.current(write.field)
     return current.edit if current else None
@@ -49,18 +54,19 @@ def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
     """The edit for a new generation: each write as it was, or a conflict in its place."""
     writes = []
     uncertain = is_forgotten(generation, own)
-    added = not uncertain and any(write[1:3] == ("exists", "set") for write in own.edit.writes)
+    added = not uncertain and any(write.adds_item for write in own.edit.writes)
     for write, found in zip(own.edit.writes, own.found, strict=True):
         state = generation.item(write.item)
-        unchanged = (state.exists or added) and precondition(state, write) == found
-        if added and write.action == "splice" and (unchanged or write.value[0][2] == state.text):
-            # A new item's description replaces what a removed one had, which a trim may drop.
-            if write.value[0][2] != state.text:
-                writes.append(write._replace(value=[[0, len(state.text), write.value[0][2]]]))
-        elif write.action == "conflict" or state.has(write) or (unchanged and not uncertain):
+        is_same = added or "/" in write.item or any(one in state.added_by for one in own.added_by)
+        unchanged = is_same and not uncertain and precondition(state, write) == found
+        if write.field == "description" and state.has(write):
+            continue  # setting it again would discard the splices that others are making
+        if write.field == "description" and write.action != "conflict" and unchanged:
+            writes.append(state.describe(write.action, write.value))
+        elif write.action == "conflict" or state.has(write) or unchanged:
             writes.append(write)
         elif not write.field.startswith("reads."):
-            whole_item = write.removes_item or not state.exists
+            whole_item = write.removes_item or not (state.exists and is_same)
             sides = {
                 "kept": shortened(state.value(write.field)) if state.exists else None,
                 "lost": shortened(write.value),

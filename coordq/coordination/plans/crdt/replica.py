@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from coordq.base.names import check_name
 from coordq.coordination.plans.crdt.conflicts import LostWrites, stale_reads
+from coordq.coordination.plans.crdt.cycles import dependency_cycles
 from coordq.coordination.plans.crdt.edits import (
     EDIT_BYTES_MAX,
     FieldWrite,
@@ -132,6 +133,12 @@ class Replica:
         with self.lock:
             return not (self._resend or (self._unsent and self._unsent[0].edit.number <= number))
 
+    def is_removal_unsent(self, item: str) -> bool:
+        """Whether Redis may lack the edit that has removed an item here."""
+        with self.lock:
+            writes = (write for own in self._unsent for write in own.edit.writes)
+            return bool(self._resend) or any(w.removes_item and w.item == item for w in writes)
+
     @property
     def only_follows_tasks(self) -> bool:
         """Whether all that is unsent copies the states of tasks, which any replica can do again."""
@@ -193,6 +200,11 @@ class Replica:
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation
         found = [precondition(generation.item(write.item), write) for write in edit.writes]
+        added_by = tuple(generation.item(edit.writes[0].item).added_by) if edit.writes else ()
+        texts: Clock = {}
+        for clock, delta in generation.first_texts(edit):
+            self.merge([delta])
+            texts |= clock
         while True:
             start = generation.next_counter
             try:
@@ -204,8 +216,8 @@ class Replica:
                 # The old peer edits no more, so the forged delta never gets what it depends on.
                 generation.change_peer(self._new_peer())
         peer, counters = generation.document.peer, (start, generation.next_counter)
-        size = len(text.encode())
-        self._unsent.append(OwnEdit(edit, found, next(self._serials), peer, counters, size))
+        serial, size = next(self._serials), len(text.encode())
+        self._unsent.append(OwnEdit(edit, found, added_by, texts, serial, peer, counters, size))
 
     def outgoing(self) -> OutgoingDelta | None:
         """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
@@ -215,14 +227,14 @@ class Replica:
             batch: list[OwnEdit] = []
             size, peer = 0, self._unsent[0].peer
             for own in self._unsent:
-                size += own.size
+                size += own.size + sum(own.first_texts.values())
                 if batch and (size > BATCH_BYTES or own.peer != peer):
                     break
                 batch.append(own)
             self._mark_sent(batch)
-            data = self.generation.delta(
-                {peer: batch[0].counters[0]}, {peer: batch[-1].counters[1]}
-            )
+            until = {one: end for own in batch for one, end in own.first_texts.items()}
+            until[peer] = batch[-1].counters[1]
+            data = self.generation.delta({peer: batch[0].counters[0]}, until)
             return OutgoingDelta(data, batch[-1].serial, len(batch))
 
     def _mark_sent(self, edits: Iterable[OwnEdit]) -> None:
@@ -276,6 +288,7 @@ class Replica:
                 known = self.generation.document.clock()
                 if not self._resend:
                     known |= {own.peer: own.counters[0] for own in reversed(self._unsent)}
+                    known |= {peer: 0 for own in self._unsent for peer in own.first_texts}
             else:
                 if new.base.id in self._previous:
                     new.merge([self._previous[new.base.id]])
@@ -335,6 +348,8 @@ class Replica:
         self._report(self._lost.take(self._is_unsent, own_items=own_items))
         self._report(self.stale_reads())
         log = self.generation.log
+        reordered = {one.write.item for one in log[self._taken :] if one.write.field == "after"}
+        self._report(dependency_cycles(self.generation, reordered))
         if self._titles_due or any(one.write.field == "title" for one in log[self._taken :]):
             self._report(self._hints(TITLES_PAGE))
         self._taken = len(log)
@@ -351,11 +366,14 @@ class Replica:
             self._reported[conflict.id] = self._reported.pop(conflict.id, None)
 
     def conflicts(self) -> list[PlanConflict]:
-        """The lost writes, then the reads that are stale now, then the titles that are similar."""
+        """The lost writes, then the stale reads, cycles and similar titles that there are now."""
         with self.lock:
-            return [
-                _copied(one) for one in (*self._lost.all(), *self.stale_reads(), *self._hints())
-            ]
+            lines, log = self.generation.base.lines, self.generation.log
+            waiting = {name for name, line in lines.items() if b'["after",' in line}
+            waiting |= {one.write.item for one in log if one.write.field == "after"}
+            cycles = dependency_cycles(self.generation, waiting)
+            found = (*self._lost.all(), *self.stale_reads(), *cycles, *self._hints())
+            return [_copied(one) for one in found]
 
     def stale_reads(self) -> list[PlanConflict]:
         """The declared reads that are stale now."""

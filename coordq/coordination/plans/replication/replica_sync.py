@@ -28,6 +28,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound
 
 REPORT_PAGE: Final = 100
+_LOST_WRITES: Final = ("concurrent-write", "not-repeated")
 _log = logging.getLogger("coordq.plans")
 
 
@@ -115,7 +116,7 @@ class ReplicaSync:
         with self.replica.lock:
             found = self.replica.conflicts()
             if self.has_unsent:  # a trim may still reverse which of two writes is lost
-                hints = (one for one in found if one.kind in ("stale-read", "similar"))
+                hints = (one for one in found if one.kind not in _LOST_WRITES)
                 found = [*self.replica.generation.base.conflicts, *hints]
         self._other_conflicts |= {one.id: one for one in found if one.id not in self._reported}
         await self.report(of_others=True)

@@ -15,7 +15,7 @@ from coordq.base.untrusted_data import log_unreadable
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
 from coordq.engine.call import chunks
-from coordq.errors import InvalidInput, ReadOnly
+from coordq.errors import InvalidInput, RedisFull
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.replication.replicator import Replicator
@@ -46,7 +46,7 @@ class RunFollower:
             await self.follow()
 
     async def follow(self, items: Collection[str] | None = None) -> dict[str, ItemRun]:
-        """Updates these items, or all that may need it, and returns their runs."""
+        """Updates these items, or all that may need it, and returns the runs that are theirs."""
         runs: dict[str, ItemRun] = {}
         await self._find_due()
         for page in chunks(sorted(self._due if items is None else items), READ_MAX):
@@ -72,23 +72,30 @@ class RunFollower:
         runs = await self.runs.get(items)
         with self._replica.lock:
             differs = any(one not in plan or self._difference(one, runs.get(one)) for one in items)
-        if differs:
+        if differs or not all(map(self._has_item, runs.values())):
             await self._replicator.catch_up()  # another replica may have made the edit
             for one in runs.values():
-                if one.item not in plan:  # it was removed, since an item is sent before its start
-                    with suppress(ReadOnly):
-                        await self.runs.detach(one.item, one.id)
+                # An item is sent before its start, so one that is missing now was removed.
+                if not (self._has_item(one) or self._replica.is_removal_unsent(one.item)):
+                    with suppress(RedisFull):
+                        await self.runs.forget(one)
             runs = await self.runs.get(items)
             for item in items:
                 self._write(item, runs.get(item))
-        self._due -= {one for one in items if one not in runs or runs[one].is_final}
+        own = {item: run for item, run in runs.items() if self._has_item(run)}
+        self._due -= {one for one in items if one not in runs or (one in own and own[one].is_final)}
         self._started -= {one for one in items if one not in runs and one not in plan}
-        return runs
+        return own
+
+    def _has_item(self, run: ItemRun) -> bool:
+        """Whether the replica has the incarnation of the item for which the run was started."""
+        with self._replica.lock:
+            return run.incarnation in self._replica.generation.item(run.item).added_by
 
     def _difference(self, item: str, run: ItemRun | None) -> dict[str, Any]:
         """The fields of an item that have to change."""
         found = self._replica.plan.get(item)
-        if found is None or (run is None and not found.run):
+        if found is None or not (self._has_item(run) if run else found.run):
             return {}
         if run is None:  # it was detached, or a failover has lost it
             has_ended = found.status in ENDED_STATUSES

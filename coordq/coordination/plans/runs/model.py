@@ -9,8 +9,21 @@ from coordq.work.tasks.progress import Progress
 
 FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
+CLAIM_TASK: Final = "plan-item"
+CLAIM_QUEUE: Final = "plan-items"
+"""Name and queue of the task that stands for a claimed item. No worker runs it."""
 PROGRESS_STEP: Final = 5
 """An item's progress follows in steps of so many percent, so that a run makes few edits."""
+
+
+@dataclass(frozen=True, slots=True)
+class ItemStart:
+    """The item for which a run is to be started."""
+
+    item: str
+    incarnation: str
+    replaces: str = ""
+    """The id of its last run, which is replaced if it has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +37,8 @@ class ItemRun:
     estimate_ms: int
     status: str
     """queued, running, blocked, done, failed or cancelled."""
+    incarnation: str = ""
+    """The id of an edit that added the item for which it was started."""
     has_record: bool = True
     """False when its record has expired, and only its outcome is left."""
     worker: str | None = None
@@ -36,6 +51,11 @@ class ItemRun:
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
     """What a task has reported, or how many steps of a flow have ended."""
+
+    @property
+    def is_claim(self) -> bool:
+        """Whether `plan.claim` has made it."""
+        return self.name == CLAIM_TASK and not self.is_flow
 
     @property
     def is_final(self) -> bool:

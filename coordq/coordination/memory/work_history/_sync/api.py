@@ -165,6 +165,7 @@ class WorkHistoryAPI(APIBase):
 
         The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
         status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
+        At most 24 of a plan are kept, and fewer when those of all plans exceed their budget.
         """
         view = self._memory.using(SNAPSHOT_NAMESPACE)
         found = view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)
@@ -176,7 +177,10 @@ class WorkHistoryAPI(APIBase):
         Raises NotFound (plan-not-found).
         """
         make_entry = features.load_operation("read_plan_entry")(self._engine, plan)
-        return self._engine.run(calls.add(run_in_thread(make_entry)))
+        entry = run_in_thread(make_entry)
+        added = self._engine.run(calls.add(entry))
+        features.load_operation("retain_plan_entry")(self._engine, entry)
+        return added
 
     def add_solution(
         self, blocker: str, solution: str, *, importance: float = 0.7, scope: str | None = None

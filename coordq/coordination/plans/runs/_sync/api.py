@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq.base import clock
 from coordq.base.names import check_name
+from coordq.coordination.plans.crdt.cycles import dependency_cycles
 from coordq.coordination.plans.items import PlanItem, item_id
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import (
@@ -24,25 +26,35 @@ from coordq.coordination.plans.replication.replicator import Replicator
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
-from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
+from coordq.coordination.plans.runs.model import (
+    CLAIM_QUEUE,
+    CLAIM_TASK,
+    ENDED_STATUSES,
+    ItemRun,
+    ItemStart,
+)
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import (
     Conflict,
+    CoordqError,
     FlowNotFound,
     InvalidInput,
     InvalidOption,
     NotFound,
     ReadOnly,
     RedisFull,
+    Refused,
     UnrecognizedData,
     invalid_time,
 )
+from coordq.work.claims._sync.api import ClaimedTask
+from coordq.work.claims.model import make_claimant
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
-from coordq.work.tasks._sync.api import TaskHandle
+from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
 from coordq.work.tasks.options import DEFAULTS, to_unix_ms
 
@@ -84,34 +96,112 @@ class PlanTasks(PlanView, APIBase):
         see `refresh`. If it has a run already, that is returned, with `created` False.
 
         flow: runs in place of what the item carries, with its own options.
-        again: replaces a run that has ended.
+        again: also starts an item that is done, failed or cancelled, and replaces its run.
         options: of coordq.TaskOptions, except id, unique and on_full="shed".
 
-        Raises NotFound (plan-item-not-found), Conflict while an item in `after` is not done, and
-        the errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is
-        safe to repeat.
+        Raises NotFound (plan-item-not-found); Conflict while an item in `after` is not done, and
+        for an item that has ended without a run; Refused (dependency-cycle); and the errors of
+        `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is safe to repeat.
         """
-        if type(again) is not bool:
-            raise InvalidOption(f"again={again!r} must be True or False.", option="again")
-        self._call(self._replicator.sync)
-        fields = self[item].to_dict()
-        name = fields["id"]
-        run = (self._follow([name, *fields["after"]])).get(name)
-        if run and not (again and run.status in ENDED_STATUSES):
+        fields, run, start = self._prepare_start(item, again=again)
+        if run and not start.replaces:
             return self._handle(run, EnqueueResult(run.id, created=False))
-        self._check_done(name, fields["after"])
-        result = self._start_item(fields, flow, options, run.id if run else "")
-        if (run := (self._follow([name])).get(name)) is None:
-            raise UnrecognizedData(
-                f"The run of item {name!r} is damaged, or was just detached. Forget it with "
-                f"`plan.detach({name!r})`.",
-                id=result.id,
-            )
+        self._check_ready(fields, again=again)
+        result = self._start_item(fields, flow, options, start)
+        run = self._started_run(start.item, result)
         check_replicated([result])
         return self._handle(run, result)
 
+    def claim(
+        self,
+        item: str | PlanItem,
+        /,
+        *,
+        lease: float | timedelta = CLAIM_LEASE_S,
+        again: bool = False,
+    ) -> ClaimedTask | None:
+        """Syncs, and claims an item without a task or flow for this agent, `plan.me`.
+
+        Of all agents that claim an item at once, exactly one gets it. The item then follows the
+        claim as it follows a run. After `release`, or when the lease expires, it can be claimed
+        again.
+
+        Args:
+            item: The item or its id.
+            lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1
+                to 12 hours. The default is 60.
+            again: Also claims an item that is done, failed or cancelled.
+
+        Returns:
+            The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`.
+            None if the item is claimed already, or waits for a retry.
+
+        Raises:
+            Conflict: If the item has ended, or an item in its `after` is not done.
+            InvalidInput: If the item has a task or flow (invalid-plan-edit).
+            NotFound: If the plan has no such item (plan-item-not-found).
+            Refused: If the item is part of a cycle (dependency-cycle).
+        """
+        me = make_claimant(
+            self._replicator.steps.me, role="", capabilities=(), names=(), queues=(), lease=lease
+        )
+        fields, run, start = self._prepare_start(item, again=again)
+        name = start.item
+        has_other_run = run and not (run.is_claim or start.replaces)
+        if has_other_run or fields["task"] is not None or fields["flow"] is not None:
+            raise InvalidInput(
+                f"Item {name!r} has a task or flow, so it cannot be claimed: call `start`, and "
+                "claim its task with `client.tasks.claim`.",
+                code="invalid-plan-edit",
+                item=name,
+            )
+        self._check_ready(fields, again=again)
+        if run is None or start.replaces:
+            options = DEFAULTS.merge(queue=CLAIM_QUEUE, estimate=fields["estimate"] or 0)
+            args = {"plan": self._replicator.name, "item": name}
+            request = self._runs.task_request(CLAIM_TASK, args, options)
+            run = self._started_run(name, self._runs.start_task(start, request))
+        held = self._runs.claim(run, me.name, me.lease_ms) if run.is_claim else None
+        if held is None:
+            return None
+        with suppress(CoordqError):  # the caller has the claim, and the item follows later
+            self._follow([name])
+        return ClaimedTask(self._client, held)
+
+    def _prepare_start(
+        self, item: str | PlanItem, *, again: bool
+    ) -> tuple[dict[str, Any], ItemRun | None, ItemStart]:
+        """Syncs, and returns an item's `to_dict()`, its run, and how another would be started."""
+        if type(again) is not bool:
+            raise InvalidOption(f"again={again!r} must be True or False.", option="again")
+        while True:
+            added_by = self._added_by(item)
+            self._call(self._replicator.sync)
+            name = self[item].id
+            run = (self._follow([name, *self[item].after])).get(name)
+            with self._replica.lock:
+                # Only an incarnation that was here before the sync is sure to be in Redis.
+                if sent := added_by & self._added_by(name):
+                    replaces = run.id if run and again and run.status in ENDED_STATUSES else ""
+                    return self[name].to_dict(), run, ItemStart(name, min(sent), replaces)
+
+    def _added_by(self, item: str | PlanItem) -> AbstractSet[str]:
+        with self._replica.lock:
+            return (
+                {*self._replica.generation.item(self[item].id).added_by} if item in self else set()
+            )
+
+    def _started_run(self, name: str, result: EnqueueResult) -> ItemRun:
+        if run := (self._follow([name])).get(name):
+            return run
+        raise UnrecognizedData(
+            f"The run of item {self[name].id!r} is damaged, or was just detached. Forget it with "
+            f"`plan.detach({name!r})`.",
+            id=result.id,
+        )
+
     def _start_item(
-        self, item: Mapping[str, Any], flow: object, given: Mapping[str, Any], replaces: str
+        self, item: Mapping[str, Any], flow: object, given: Mapping[str, Any], start: ItemStart
     ) -> EnqueueResult:
         """Starts an item, given as `to_dict()`. Raises InvalidInput."""
         name = item["id"]
@@ -125,14 +215,31 @@ class PlanTasks(PlanView, APIBase):
         if flow is None and item["flow"] is None:
             options = {"estimate": item["estimate"] or 0, **options_of(item), **given}
             request = self._runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
-            return self._runs.start_task(name, request, replaces)
+            return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**{**options_of(item), **given})
         return self._runs.start_flow(
-            name, flow_of(item, flow, given).plan(self._runs.shard), replaces, checked
+            start, flow_of(item, flow, given).plan(self._runs.shard), checked
         )
 
-    def _check_done(self, name: str, after: list[str]) -> None:
+    def _check_ready(self, item: Mapping[str, Any], *, again: bool) -> None:
+        """Raises unless work on an item, given as `to_dict()`, may begin."""
+        name, status, after = item["id"], item["status"], item["after"]
+        if status in ENDED_STATUSES and not again:
+            raise Conflict(
+                f"Item {name!r} has the status {status}: pass again=True to do it once more.",
+                item=name,
+                state=status,
+            )
         if waiting := [one for one in after if one not in self or self[one].status != "done"]:
+            with self._replica.lock:
+                cycles = dependency_cycles(self._replica.generation, [name])
+            if cycle := next((one.kept for one in cycles if name in one.kept), None):
+                raise Refused(
+                    f"Item {name!r} cannot start, because the items {', '.join(cycle):.200} wait "
+                    "for each other: change the `after` of one of them.",
+                    code="dependency-cycle",
+                    path=cycle,
+                )
             listed = ", ".join(
                 f"{one} ({self[one].status if one in self else 'not in the plan'})"
                 for one in waiting
@@ -169,12 +276,14 @@ class PlanTasks(PlanView, APIBase):
     def detach(self, item: str | PlanItem) -> bool:
         """Lets an item no longer follow its run, which goes on. Returns whether it had one.
 
-        Unless it has ended, its status is todo again.
+        Unless it has ended, its status is todo again. A claim of the item is cancelled.
         Raises InvalidInput (invalid-name), ReadOnly, RedisUnreachable.
         """
         name = check_name("item", item_id(item))
-        self._follow([name])
+        run = (self._follow([name])).get(name)
         had_run = self._runs.detach(name)
+        if run:
+            self._runs.cancel_claim(run)
         self._follow([name])
         return had_run
 

@@ -7,27 +7,41 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
+from uuid import uuid4
 
 from coordq.base import clock
 from coordq.base.ids import is_id, new_id, shard_of
 from coordq.base.untrusted_data import read_each, read_int, read_ms
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.runs.model import ItemRun
+from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun, ItemStart
+from coordq.coordination.plans.shared_values import item_not_found
 from coordq.engine import keys
 from coordq.engine.call import PAGE, Call, chunks
 from coordq.engine.replication import replicated
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError, InvalidOption, NotFound, UnrecognizedData
+from coordq.errors import (
+    Conflict,
+    CoordqError,
+    InvalidOption,
+    NotFound,
+    TaskNotFound,
+    UnrecognizedData,
+)
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
+from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows.model import FlowPlan
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.calls import enqueue
+from coordq.work.tasks.calls.cancel import cancel_first_page
+from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.options import TaskOptions, make_template
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
@@ -71,54 +85,52 @@ class ItemRuns:
         template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
-    def start_task(self, item: str, request: TaskRequest, replaces: str) -> EnqueueResult:
+    def start_task(self, start: ItemStart, request: TaskRequest) -> EnqueueResult:
         """Enqueues a task unless the item has a run. Raises what enqueueing raises."""
         return operations.enqueue(
             self._engine,
             request,
-            lambda one, on_full=None: self.start_task_call(item, one, replaces, on_full),
+            lambda one, on_full=None: self.start_task_call(start, one, on_full),
         )
 
     def start_task_call(
-        self, item: str, request: TaskRequest, replaces: str = "", on_full: str | None = None
+        self, start: ItemStart, request: TaskRequest, on_full: str | None = None
     ) -> Call[EnqueueResult]:
         """The call of `start_task`, which a full queue makes it repeat."""
         template = request.template
         plain = request._replace(template=replace(template, durable=False))
         entry = f"{request.id} task {template.spec.name} {template.spec.estimate_ms}"
         inner = enqueue.enqueue(plain, on_full=on_full)
-        return self._once(
-            "plan_runs/start_task", inner, (item, replaces, entry), durable=template.durable
-        )
+        return self._once("plan_runs/start_task", inner, start, entry, durable=template.durable)
 
-    def start_flow(
-        self, item: str, flow: FlowPlan, replaces: str, options: TaskOptions
-    ) -> EnqueueResult:
+    def start_flow(self, start: ItemStart, flow: FlowPlan, options: TaskOptions) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
         for call in calls.stage_pages(flow, force=options.force):
             self._engine.run(call)
-        result = self._engine.run(self.start_flow_call(item, flow, replaces, options))
+        result = self._engine.run(self.start_flow_call(start, flow, options))
         if not result.created:
             with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
                 delete_flow(self._engine, flow.id)
         return result
 
     def start_flow_call(
-        self, item: str, flow: FlowPlan, replaces: str, options: TaskOptions
+        self, start: ItemStart, flow: FlowPlan, options: TaskOptions
     ) -> Call[EnqueueResult]:
         """The last call of `start_flow`."""
         return self._once(
             "plan_runs/start_flow",
             calls.start(flow, force=options.force),
-            (item, replaces, f"{flow.id} flow {flow.name} 0"),
+            start,
+            f"{flow.id} flow {flow.name} 0",
             durable=options.durability == "replica",
         )
 
     def _once(
-        self, script: str, inner: Call[Any], head: tuple[str, str, str], *, durable: bool
+        self, script: str, inner: Call[Any], start: ItemStart, entry: str, *, durable: bool
     ) -> Call[EnqueueResult]:
-        """Makes `inner` depend on the item having no run. head: item, replaces, entry."""
-        own_id = head[2].partition(" ")[0]
+        """Makes `inner` depend on the item having no run."""
+        own_id = entry.partition(" ")[0]
+        head = start.item, start.replaces, f"{entry} {start.incarnation}"
 
         def read(reply: Any) -> EnqueueResult:
             if reply[0] == b"no-plan":
@@ -127,6 +139,8 @@ class ItemRuns:
                     code="plan-not-found",
                     name=self.plan,
                 )
+            if reply[0] == b"no-item":
+                raise item_not_found(start.item)
             if reply[0] == b"started":
                 run_id = reply[1].decode(errors="replace")
                 return EnqueueResult(run_id, created=run_id == own_id)
@@ -137,20 +151,42 @@ class ItemRuns:
             return call
         return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
 
-    def detach(self, item: str, run_id: str = "") -> bool:
-        """Forgets the run of an item, also one that cannot be read. Returns whether it had one.
+    def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
+        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
+        if run.status != "queued" or run.due_ms:
+            self._engine.run(reclaim_expired(self.shard))
+            self._engine.run(promote_due(self.shard))
+        nonce = uuid4().hex
+        call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
+        try:
+            return HeldClaim(self._engine.run(call), me, lease_ms)
+        except (Conflict, TaskNotFound):
+            return None
 
-        run_id: only if it still is this one.
-        """
+    def detach(self, item: str) -> bool:
+        """Forgets the run of an item, also one that cannot be read. Returns whether it had one."""
         words = ("HGET", plan_keys.plan_runs(self.root, self.plan), f"item:{item}")
         entry: bytes | None = self._engine.execute(self.shard, *words)
         if entry is not None:
-            self._engine.run(self.detach_call(item, run_id or entry[:22]))
+            self._engine.run(self.detach_call(item, entry[:22]))
         return entry is not None
 
-    def detach_call(self, item: str, run_id: str | bytes) -> Call[int]:
-        """Forgets the run of an item, if it still is this one."""
-        return Call("plan_runs/detach", self.shard, (self.plan, item, run_id), int)
+    def detach_call(self, item: str, run_id: str | bytes, *, removed: bool = False) -> Call[int]:
+        """Forgets the run of an item, if it still is this one. removed: the item is gone."""
+        args = (self.plan, item, run_id, "1" if removed else "")
+        return Call("plan_runs/detach", self.shard, args, int)
+
+    def forget(self, run: ItemRun) -> None:
+        """Forgets the run of an item that was removed."""
+        self.cancel_claim(run)
+        self._engine.run(self.detach_call(run.item, run.id, removed=True))
+
+    def cancel_claim(self, run: ItemRun) -> None:
+        """Cancels a run if it stands for a claim: without its item, nobody would end it."""
+        if run.is_claim and run.status not in ENDED_STATUSES:
+            with suppress(TaskNotFound):
+                reason = f"item {run.item} of plan {self.plan} was removed or detached"
+                self._engine.run(cancel_first_page(run.id, reason=reason))
 
     def started_after(self, cursor: float) -> tuple[list[str], float]:
         """Returns the items that were started after a cursor (0: all), and the next cursor."""
@@ -209,10 +245,12 @@ class ItemRuns:
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
         entry, outcome, record, reported, due, flow_state, total, left = row
-        run_id, kind, name, estimate_ms = entry.decode().split(" ")
+        run_id, kind, name, estimate_ms, incarnation = entry.decode().split(" ")
         if not is_id(run_id) or shard_of(run_id) != self.shard:
             raise ValueError("it names no task or flow of the plan's shard")
-        run = ItemRun(item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "")
+        run = ItemRun(
+            item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "", incarnation
+        )
         if record:
             run = replace(run, due_ms=read_ms(int(float(due or 0))))
             return _with_record(run, record, parse_progress(reported))

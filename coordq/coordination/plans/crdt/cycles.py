@@ -1,0 +1,61 @@
+"""Finds items that wait for each other. Two edits that are valid alone can cause that."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from coordq.coordination.plans.crdt.edits import hash_of
+from coordq.coordination.plans.model import PlanConflict
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.crdt.generation import PlanGeneration
+
+
+def dependency_cycles(generation: PlanGeneration, items: Iterable[str]) -> list[PlanConflict]:
+    """One conflict for each group of items that wait for each other, if `items` lead to it.
+
+    The groups are the strongly connected components of `after`, by Kosaraju's algorithm.
+    """
+    waiters: dict[str, list[str]] = defaultdict(list)
+    seen, finished = set[str](), []
+    stack = [(item, False) for item in items]
+    while stack:
+        item, is_finished = stack.pop()
+        if is_finished:
+            finished.append(item)
+        elif item not in seen:
+            seen.add(item)
+            stack.append((item, True))
+            for other in generation.item(item).value("after", ()):
+                waiters[other].append(item)
+                stack.append((other, False))
+    groups = (_take_group(item, waiters, seen) for item in reversed(finished) if item in seen)
+    found = (_conflict(generation, sorted(group)) for group in groups if len(group) > 1)
+    return sorted(found, key=lambda one: one.item)
+
+
+def _take_group(first: str, waiters: Mapping[str, list[str]], left: set[str]) -> list[str]:
+    """Removes `first` from `left`, together with all there that wait for it."""
+    group = [first]
+    left.remove(first)
+    for item in group:  # it grows
+        group += (found := left.intersection(waiters[item]))
+        left -= found
+    return group
+
+
+def _conflict(generation: PlanGeneration, group: list[str]) -> PlanConflict:
+    writes = [generation.item(item).registers["after"] for item in group]
+    last = max(writes, key=lambda one: (one.at_ms, one.edit))
+    return PlanConflict(
+        id=hash_of("cycle", [one.edit for one in writes]),
+        kind="dependency-cycle",
+        item=last.write.item,
+        field="after",
+        kept=group,
+        kept_by=last.by,
+        at_ms=last.at_ms,
+        other=min(set(last.write.value).intersection(group)),
+    )

@@ -1,0 +1,224 @@
+"""A run belongs to one incarnation of an item, and an item without a task has one claimant."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Plan, TaskOptions
+from coordq.coordination.plans.runs._sync.runner import ItemRuns
+from coordq.coordination.plans.runs.model import ItemStart
+from coordq.errors import Conflict, RedisFull, StaleClaim, TaskCancelled
+from tests.coordination.plans.plan_fleet import PlanFleet, settle
+from tests.raising import raises_code
+from tests.servers import Server
+
+
+def finish_next(fleet: PlanFleet) -> None:
+    """Claims the next task, and finishes it."""
+    task = fleet.client.tasks.claim(me="eve")
+    assert task
+    task.finish()
+
+
+def claimed(plan: Plan, **options: Any) -> coordq.ClaimedTask:
+    """The claim of the item "a"."""
+    claim = plan.claim("a", **options)
+    assert claim
+    return claim
+
+
+@pytest.mark.parametrize("between", ["nothing", "sync", "trim"])
+@pytest.mark.parametrize("work", [{"task": "t"}, {"flow": {"name": "f", "tasks": {"t": {}}}}])
+def test_an_item_that_is_added_again_runs_again(fleet: PlanFleet, work: Any, between: str) -> None:
+    """Also when it has the same fields, and a trim has dropped the removal."""
+    ada = fleet.open("ada")
+    first = ada.start(ada.add("a", **work))
+    finish_next(fleet)
+    ada.refresh()
+    ada.remove("a")
+    getattr(ada, between, lambda: None)()
+    ada.add("a", **work)
+    ada.add("b", task="t", after=["a"])
+    ada.refresh()
+
+    assert (ada["a"].status, ada["a"].run) == ("todo", None)
+    with pytest.raises(Conflict, match="comes after a"):
+        ada.start("b")
+    second = fleet.open("bob").start("a")
+    assert (second.created, ada.start("a").id) == (True, second.id)
+    assert second.id != first.id
+
+
+def test_the_outcome_of_an_old_run_does_not_reach_the_new_item(fleet: PlanFleet) -> None:
+    """Another replica copies it into the old item while the new one is still unsent."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    ada.start(ada.add("a", task="t"))
+    ada.go_offline()
+    ada.remove("a")
+    ada.add("a", task="t")
+    for _ in range(20):
+        bob.counter("ticks").add()
+    finish_next(fleet)
+    bob.refresh()
+    ada.go_online()
+
+    assert settle(ada, bob)["a"].status == "todo"
+    assert bob.start("a").created
+    assert not ada.conflicts()
+
+
+@pytest.mark.parametrize("starter", [0, 1])
+def test_an_item_that_two_agents_add_has_one_run(fleet: PlanFleet, starter: int) -> None:
+    """The second addition arrives after the start, and a trim follows."""
+    team = [fleet.open("ada"), fleet.open("bob")]
+    first, late = team[starter], team[1 - starter]
+    late.go_offline()
+    late.counter("ticks").add(starter)
+    for plan in team:
+        plan.add("a", task="t")
+    run = first.start("a").id
+    late.go_online()
+    late.trim()
+
+    assert {plan.start("a").id for plan in (*team, fleet.open("cy"))} == {run}
+
+
+@pytest.mark.parametrize("added_again", [False, True])
+def test_a_removal_that_redis_refuses_leaves_the_run(
+    new_server: Callable[..., Server], *, added_again: bool
+) -> None:
+    """For all other agents the item is still there."""
+    server = new_server()
+    with PlanFleet(server.url, "full") as fleet:
+        ada = fleet.open("ada")
+        run = ada.start(ada.add("a", task="t")).id
+        server.ask("CONFIG", "SET", "maxmemory", 1)
+        ada.remove("a")
+        if added_again:
+            ada.add("a", task="t")
+        ada.refresh()
+        with pytest.raises(RedisFull):
+            ada.close()
+        server.ask("CONFIG", "SET", "maxmemory", 0)
+
+        assert fleet.open("bob").start("a").id == run
+
+
+def test_a_slow_start_of_a_removed_item_is_refused(fleet: PlanFleet) -> None:
+    """It was prepared before another agent started and removed the item."""
+    ada, runs = fleet.open("ada"), ItemRuns(fleet.engine, "p", 0)
+    ada.start(ada.add("a", task="t"))
+    slow = ItemStart("a", ada.history("a")[0].edit)
+    ada.remove("a")
+    ada.sync()
+    ada.refresh()
+
+    with raises_code("plan-item-not-found"):
+        runs.start_task(slow, runs.task_request("t", None, TaskOptions()))
+    assert len(fleet.client.tasks.list()) == 1
+
+
+@pytest.mark.parametrize("status", ["done", "failed", "cancelled"])
+@pytest.mark.parametrize(("method", "task"), [("start", "t"), ("claim", None)])
+def test_an_item_that_has_ended_needs_again(
+    fleet: PlanFleet, method: str, task: str | None, status: str
+) -> None:
+    """The replica that is refused has not heard of the end before."""
+    ada = fleet.open("ada")
+    begin = getattr(fleet.open("bob"), method)
+    ada.add("a", task=task, status=status)
+    ada.sync()
+
+    with pytest.raises(Conflict, match=f"status {status}"):
+        begin("a")
+    assert not fleet.client.tasks.list()
+    assert begin("a", again=True).id == settle(ada, begin.__self__)["a"].run
+
+
+def test_a_start_names_the_cycle_that_prevents_it(fleet: PlanFleet) -> None:
+    """Waiting would not help, so it is no Conflict."""
+    ada = fleet.open("ada")
+    ada.add("a", task="t", after=["b"])
+    ada.add("b", after=["a"])
+
+    for begin, item in ((ada.start, "a"), (ada.claim, "b")):
+        with raises_code("dependency-cycle", match="a, b wait for each other"):
+            begin(item)
+    assert [one.kind for one in fleet.open("bob").conflicts()] == ["dependency-cycle"]
+
+
+def test_exactly_one_agent_claims_an_item(fleet: PlanFleet) -> None:
+    """They race for a new item, and again after it was released."""
+    team = [fleet.open(f"agent-{number}") for number in range(4)]
+    team[0].add("a", title="Review the design")
+    team[0].sync()
+    barrier = Barrier(len(team))
+
+    def claim(plan: Plan) -> Any:
+        barrier.wait()
+        return plan.claim("a")
+
+    for end in ("release", "finish"):
+        with ThreadPoolExecutor(len(team)) as pool:
+            (won,) = filter(None, pool.map(claim, team))
+        item = settle(*team)["a"]
+        team[-1].refresh()
+        assert (item.status, item.assignee) == ("running", won.me)
+        assert fleet.client.tasks.claim(me="eve") is None
+        getattr(fleet.client.tasks.claimed(won.token), end)()
+    with pytest.raises(Conflict, match="status done"):
+        team[0].claim("a")
+    assert not team[0].conflicts()
+
+
+def test_an_expired_claim_goes_to_the_next_agent(fleet: PlanFleet) -> None:
+    """No worker or supervisor runs, and the first agent can no longer finish."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    ada.add("a")
+    first = claimed(ada, lease=600)
+    assert bob.claim("a") is None
+    for lease in fleet.redis.zrange(f"{fleet.root}lease", 0, -1):
+        fleet.redis.zadd(f"{fleet.root}lease", {lease: 1})
+
+    second = claimed(bob)
+
+    assert (bob["a"].assignee, second.args) == ("bob", {"plan": "p", "item": "a"})
+    with pytest.raises(StaleClaim):
+        first.finish()
+    second.fail("not yet", delay=0)
+    claimed(ada).finish()
+
+
+@pytest.mark.parametrize("method", ["remove", "detach"])
+def test_a_claim_ends_with_its_item(fleet: PlanFleet, method: str) -> None:
+    """Otherwise two agents could hold what looks like the same item."""
+    ada = fleet.open("ada")
+    ada.add("a")
+    claim = claimed(ada)
+    getattr(ada, method)("a")
+    ada.sync()
+    ada.refresh()
+
+    with pytest.raises(TaskCancelled):
+        claim.beat()
+
+
+def test_a_claim_that_cannot_be_made_enqueues_nothing(fleet: PlanFleet) -> None:
+    """Each has an error of its own."""
+    ada = fleet.open("ada")
+    for code, item, options in (
+        ("invalid-plan-edit", ada.add("a", task="t"), {}),
+        ("conflict", ada.add("b", after=["a"]), {}),
+        ("invalid-time", ada.add("c"), {"lease": 0}),
+        ("plan-item-not-found", "d", {}),
+    ):
+        with raises_code(code):
+            ada.claim(item, **options)
+
+    assert not fleet.client.tasks.list()

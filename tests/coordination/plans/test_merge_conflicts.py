@@ -1,0 +1,149 @@
+"""Concurrent edits whose merge would make no sense: of texts, of `after`, and of removed items."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordq.coordination.plans.crdt.replica import Replica
+from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
+
+either_last = pytest.mark.parametrize("last", [0, 1])
+with_trim = pytest.mark.parametrize("trimmed", [False, True])
+
+
+def ahead(replica: Replica) -> None:
+    """Advances a replica's Lamport clock, so that its next writes come last."""
+    for _ in range(50):
+        replica.plan.counter("ticks").add()
+
+
+def lost(replica: Replica) -> list[tuple[str, Any, Any]]:
+    """Field, kept and lost value of each conflict."""
+    return [(one.field, one.kept, one.lost) for one in replica.conflicts()]
+
+
+@with_trim
+@pytest.mark.parametrize("item", ["docs", "new"])
+def test_one_of_two_descriptions_is_kept_whole(item: str, *, trimmed: bool) -> None:
+    """That holds for an update, and for an item that both agents add."""
+    ada, bob = pair()
+    ahead(ada)
+    for one, text in ((ada, "one 12 three"), (bob, "one 5 three")):
+        if item in one.plan:
+            one.plan[item].update(description=text)
+        else:
+            one.plan.add(item, description=text)
+    if trimmed:
+        trim(ada, bob)
+    exchange(ada, bob)
+
+    assert bob.plan[item].description == "one 12 three"
+    assert lost(ada) == lost(bob) == [("description", "one 12 three", "one 5 three")]
+
+
+@with_trim
+def test_equal_descriptions_appear_once_and_keep_their_splices(*, trimmed: bool) -> None:
+    """Neither agent has lost anything."""
+    ada, bob = pair()
+    for one in (ada, bob):
+        one.plan["docs"].update(description="red car")
+    ada.plan["docs"].text.insert(4, "old ")
+    bob.plan["docs"].text.insert(1, "ust r")
+    if trimmed:
+        exchange(ada, bob)
+        trim(ada, bob)
+    exchange(ada, bob)
+
+    assert (ada.plan["docs"].description, lost(ada)) == ("rust red old car", [])
+
+
+@either_last
+def test_a_splice_of_a_replaced_description_is_a_conflict(last: int) -> None:
+    """Its position means nothing in the new text."""
+    ada, bob = team = pair()
+    ahead(team[last])
+    ada.plan["docs"].update(description="one two four")
+    bob.plan["docs"].text.insert(4, "not ")
+    exchange(ada, bob)
+
+    assert bob.plan["docs"].description == "one two four"
+    assert lost(ada) == lost(bob) == [("description", "one two four", [[4, 0, "not "]])]
+
+
+def test_a_splice_of_the_description_that_is_kept_is_no_conflict() -> None:
+    """Only the other replacement is lost."""
+    ada, bob = pair()
+    ahead(ada)
+    ada.plan["docs"].update(description="new")
+    ada.plan["docs"].text.append("er")
+    bob.plan["docs"].update(description="other")
+    exchange(ada, bob)
+
+    assert (bob.plan["docs"].description, lost(bob)) == ("newer", [("description", "new", "other")])
+
+
+def test_a_description_can_be_set_back_after_splices() -> None:
+    """The splices belong to one write, not to its words."""
+    ada, bob = pair()
+    for turn in range(4):
+        ada.plan["docs"].text.append("!")
+        ada.plan["docs"].update(description="one two three")
+        exchange(ada, bob)
+        assert bob.plan["docs"].description == "one two three"
+        if turn == 1:
+            trim(ada, bob)
+
+
+def test_a_splice_does_not_send_the_text_of_the_snapshot() -> None:
+    """A long log would otherwise fill the stream after each trim."""
+    ada, bob = pair()
+    ada.plan["docs"].text.append(" ".join(map(str, range(5000))))
+    exchange(ada, bob)
+    trim(ada, bob)
+    bob.plan["docs"].text.append("!")
+
+    assert sum(map(len, send(bob))) < 500
+
+
+@with_trim
+@either_last
+def test_edits_of_a_removed_item_do_not_reach_its_successor(last: int, *, trimmed: bool) -> None:
+    """They are reported, and what the new item was given is not."""
+    ada, bob = team = pair()
+    ahead(team[last])
+    ada.plan.remove("docs")
+    expected = ada.plan.add("docs", title="New", description="one two three").to_dict()
+    bob.plan["docs"].update(status="done", title="Old")
+    bob.plan["docs"].labels.add("late")
+    bob.plan["docs"].counter("n").add()
+    bob.plan["docs"].text.append("!")
+    if trimmed:
+        trim(ada, bob)
+    exchange(ada, bob)
+
+    assert bob.plan["docs"].to_dict() == expected
+    assert [(one.lost_by, one.kept_by) for one in ada.conflicts()] == [("bob", "ada")] * 5
+
+
+@with_trim
+def test_a_cycle_is_a_conflict_until_it_is_broken(*, trimmed: bool) -> None:
+    """Each agent adds one edge. An item that only waits for the cycle is no part of it."""
+    team = [new_replica(name) for name in ("ada", "bob", "cy")]
+    for item, after in (("a", []), ("b", []), ("c", []), ("base", []), ("behind", ["a"])):
+        team[0].plan.add(item, after=after)
+    exchange(*team)
+    for one, item, other in zip(team, "abc", "bca", strict=True):
+        one.plan[item].update(after=[other, "base"])
+        assert not one.take_conflicts()
+    if trimmed:
+        trim(*team)
+    exchange(*team)
+
+    (cycle,) = team[1].take_conflicts()
+    assert (cycle.kind, cycle.kept) == ("dependency-cycle", ["a", "b", "c"])
+    trim(*team)
+    assert [one.conflicts() for one in team] == [[cycle]] * 3
+    team[2].plan["a"].update(after=None)
+    assert not team[2].conflicts()
