@@ -67,6 +67,7 @@ nav:
       - agents/circuit-breakers.md
       - agents/plans.md
       - agents/memory.md
+      - agents/mcp.md
   - Coordination:
       - coordination/consensus.md
       - coordination/consensus-stores.md

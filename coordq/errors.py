@@ -451,6 +451,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A speaker or recipient is not in the session. Let them join first. Facts: id, name."
         ),
         "not-your-turn": "It is another participant's turn. Wait for yours. Facts: id, next.",
+        "permission-denied": (
+            "The token of a caller does not allow this, or the server is read-only. Use another."
+        ),
         "session-closed": "The session is closed. Open a new one. Facts: id, why.",
         "session-full": (
             "The session has reached its limit of turns, bytes or participants. Facts: id."

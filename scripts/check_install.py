@@ -119,6 +119,14 @@ with coordq.connect() as client:
     client.routing.configure(routes=routes, embedder="semantic")
     assert client.routing.route("I want my money back").route == "billing"
 """,
+    "mcp": """
+import asyncio, mcp, os
+async def main():
+    server = mcp.StdioServerParameters(command="coordq", args=["mcp"], env=dict(os.environ))
+    async with mcp.Client(server) as tools:
+        assert not (await tools.call_tool("plan_edit", {"plan": "p", "items": {"a": {}}})).is_error
+asyncio.run(main())
+""",
     "metrics": """
 import subprocess
 assert "coordq_redis_up 1.0" in subprocess.check_output(["coordq", "metrics", "--once"], text=True)

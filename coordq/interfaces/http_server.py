@@ -32,9 +32,11 @@ class Caller:
 
     name: str
     can_write: bool
+    is_shared: bool = False
+    """Whether several agents use it, so that `name` is not that of an agent."""
 
 
-LOCAL_CALLER: Final = Caller("local", can_write=True)
+LOCAL_CALLER: Final = Caller("local", can_write=True, is_shared=True)
 """Everybody, on a server without tokens."""
 
 

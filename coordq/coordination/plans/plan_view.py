@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -39,17 +39,34 @@ class PlanView:
         bad id (invalid-name), or if the plan has the item already (invalid-plan-edit).
         """
         with self._replica.lock:
-            generation = self._replica.generation
-            state = generation.item(check_name("item", item))
-            if state.exists:
+            if check_name("item", item) in self:
                 raise InvalidInput(
                     f"The plan has an item {item!r} already. Use plan[{item!r}].update(...).",
                     code="invalid-plan-edit",
                     item=item,
                 )
-            writes = item_writes(generation, state, values)
-            self._replica.edit([FieldWrite(item, "exists", "set", value=True), *writes])
+            self.update({item: values})
             return PlanItem(self._replica, item)
+
+    def update(self, items: Mapping[str, Mapping[str, Any] | None]) -> None:
+        """Adds, changes and removes items in one edit, which others see whole or not at all.
+
+        Args:
+            items: By id, the values to set, or None to remove the item. A new id adds an item.
+
+        Raises the errors of `PlanItem.update` and `remove`; nothing is changed then.
+        """
+        with self._replica.lock:
+            generation, writes = self._replica.generation, list[FieldWrite]()
+            for item, values in items.items():
+                state = generation.item(check_name("item", item))
+                if values is None:
+                    writes.append(FieldWrite(self[item].id, "exists", "unset"))
+                    continue
+                if not state.exists:
+                    writes.append(FieldWrite(item, "exists", "set", value=True))
+                writes += item_writes(generation, state, values)
+            self._replica.edit(writes)
 
     def remove(self, item: str | PlanItem) -> None:
         """Removes an item; concurrent edits of it become conflicts.

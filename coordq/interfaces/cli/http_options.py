@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from coordq.base import settings
 from coordq.errors import InvalidSetting
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.global_options import Function
@@ -38,11 +38,11 @@ def access_rules(token_file: Path | None, allow_host: tuple[str, ...]) -> Access
     from coordq.interfaces.http_server import MIN_TOKEN_LENGTH, AccessRules, Caller, read_tokens
 
     tokens = read_tokens(token_file) if token_file else {}
-    if (token := os.environ.get("COORDQ_TOKEN")) is not None:
-        if len(token.strip()) < MIN_TOKEN_LENGTH:
+    if (token := (settings.get("TOKEN") or "").strip()) or settings.is_empty("TOKEN"):
+        if len(token) < MIN_TOKEN_LENGTH:
             raise InvalidSetting(
                 f"COORDQ_TOKEN needs at least {MIN_TOKEN_LENGTH} characters. "
                 "`openssl rand -hex 24` makes a token."
             )
-        tokens.setdefault(token.strip(), Caller("default", can_write=True))
+        tokens.setdefault(token, Caller("default", can_write=True, is_shared=True))
     return AccessRules(tokens, allow_host)

@@ -60,6 +60,9 @@ SECTIONS: Final[Sections] = {
             "Elect a leader that runs schedules, watches workers and takes back expired claims.",
         ),
         "metrics": CommandSpec("fleet.metrics", "Serve the metrics of the fleet for Prometheus."),
+        "mcp": CommandSpec(
+            "fleet.mcp", "Serve tasks, messages, plans and memory as tools to MCP clients."
+        ),
         "agent": CommandSpec("fleet.agents", "Find, register and describe agents."),
         "bus": CommandSpec("fleet.bus.messages", "Send and read messages between agents."),
     },

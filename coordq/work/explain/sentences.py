@@ -178,8 +178,12 @@ def _explain_ready(
 
 def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
     """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
+    task_name, _, requirement = route.partition("@")
     if not workers:
-        return "No worker is alive. Start one with `coordq worker`."
+        others = (
+            f" Or let an agent that {_requirements(requirement)} claim it." if requirement else ""
+        )
+        return f"No worker is alive. Start one with `coordq worker`.{others}"
     if not any(_queues_of(worker) for worker in workers):
         return (
             f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
@@ -191,7 +195,6 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
         return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
     if any(_serves_route(worker, route) for worker in serving):
         return ""
-    task_name, _, requirement = route.partition("@")
     known = {name for worker in serving for name in _task_names(worker)}
     if task_name not in known:
         similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)

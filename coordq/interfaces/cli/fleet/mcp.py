@@ -1,0 +1,106 @@
+"""`coordq mcp`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+from click.core import ParameterSource
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.names import check_name
+from coordq.errors import InvalidSetting, RedisUnreachable
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.http_options import access_rules, http_options
+
+if TYPE_CHECKING:
+    from coordq.interfaces.mcp.server import ToolServer
+
+_EXAMPLES: Final = """\b
+Examples:
+  claude mcp add coordq -- coordq mcp
+  coordq mcp --http --host 0.0.0.0 --token-file tokens.txt
+"""
+
+
+@click.command("mcp", cls=CLICommand, epilog=_EXAMPLES)
+@option("--me NAME", "Over stdio: the agent's name, if it registers without one.", default="")
+@option("--read-only", "Offer only the tools that change nothing.", is_flag=True)
+@option("--http", "Serve HTTP at /mcp for many clients, in place of stdio.", is_flag=True)
+@http_options(8073)
+def mcp_command(
+    cli: GlobalOptions,
+    *,
+    me: str,
+    read_only: bool,
+    http: bool,
+    host: str,
+    port: int,
+    token_file: Path | None,
+    allow_host: tuple[str, ...],
+) -> None:
+    """Serve tasks, messages, plans and memory as tools to MCP clients.
+
+    Without --http, the client starts this command and talks to it through stdin and stdout. It
+    needs `pip install 'coordq[mcp]'`.
+    """
+    source = click.get_current_context().get_parameter_source
+    for name in ("me",) if http else ("host", "port", "token_file", "allow_host"):
+        if source(name) is ParameterSource.COMMANDLINE:
+            needs = "cannot be combined with" if http else "needs"
+            raise click.UsageError(f"--{name.replace('_', '-')} {needs} --http.")
+    try:
+        from coordq.interfaces.http_server import listen, serve
+        from coordq.interfaces.mcp.server import ToolServer
+    except ImportError as missing:
+        raise InvalidSetting(
+            "The MCP server needs the package mcp 2: pip install 'coordq[mcp]'."
+        ) from missing
+    from coordq.connection import connect_async
+    from coordq.work.process.logs import set_last_resort
+    from coordq.work.process.main_process import run_main
+
+    set_last_resort()
+    connect = partial(
+        connect_async, cli.url, namespace=cli.namespace, redis_timeout=cli.redis_timeout
+    )
+    server = ToolServer(connect, read_only=read_only)
+    if not http:
+        run_main(_run(server, partial(_serve_stdio, server, me and check_name("agent", me))))
+        return
+    rules = access_rules(token_file, allow_host)
+    listener, url = listen(host, port, rules)
+    announce = partial(cli.print, {"url": f"{url}/mcp"}, f"MCP at {url}/mcp")
+    with listener:
+        run_main(_run(server, partial(serve, server.http_app(), listener, rules, announce)))
+
+
+async def _run(server: ToolServer, serve: Callable[[], Awaitable[None]]) -> int:
+    try:
+        await server.client()  # a wrong URL or password ends the command
+    except RedisUnreachable as error:  # a client would not start the server a second time
+        logging.getLogger("coordq.mcp").warning("%s The tools will try again.", error)
+    try:
+        await serve()
+    finally:
+        await server.close()
+    return 0
+
+
+async def _serve_stdio(server: ToolServer, agent: str) -> None:
+    async def stop() -> None:
+        await server.close()
+        os._exit(0)  # the SDK's thread that reads stdin cannot be interrupted
+
+    stopping = BackgroundTasks()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, lambda: stopping.start(stop()))
+    await server.run_stdio(agent)

@@ -1,0 +1,217 @@
+"""The tools with which a client takes part as an agent: it registers, works on tasks and talks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+from pydantic import Field
+
+from coordq.errors import AgentNotFound, InvalidArguments, Refused
+from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.plan_tools import claim_item
+from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
+
+if TYPE_CHECKING:
+    from coordq.work.claims.api import AsyncClaimedTask
+
+ClaimToken = Annotated[str, "As task_claim returned it."]
+_NO_TASK: Final = (
+    "No ready task fits you. With a role or capabilities, you get only tasks that require them, "
+    "or whose names you have registered as `tasks`."
+)
+
+
+async def agent_register(
+    ctx: ToolContext,
+    *,
+    agent: Annotated[str, "A name that no other agent uses, such as ada-backend."] = "",
+    capabilities: Annotated[Sequence[str], "What you can do, such as python or review."] = (),
+    role: str = "",
+    tasks: Annotated[Sequence[str], "If given, you claim only tasks of these names."] = (),
+    interests: Annotated[str, "A sentence by which others can find you."] = "",
+) -> Answer:
+    """Join the fleet, in order to claim tasks and receive messages. Repeat it to change this."""
+    if not (name := ctx.name(agent)) or ":" in name:  # a claim would refuse the colon
+        raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
+    await ctx.client.agents.register(
+        name,
+        ttl=ctx.lease_s,
+        capabilities=capabilities,
+        role=role,
+        tasks=tasks,
+        interests=interests,
+    )
+    async with ctx.client.bus.subscribe(f"@{name}"):  # creates the mailbox
+        pass
+    if ctx.session:
+        ctx.session.agent = ctx.session.agent or name
+        ctx.session.keep_online(ctx.client, name)
+    return {"agent": name}
+
+
+async def agent_list(
+    ctx: ToolContext,
+    *,
+    query: Annotated[str, "Words from a name, role, capability or task."] = "",
+    limit: Annotated[int, Field(ge=1, le=100)] = 20,
+) -> Answer:
+    """List the agents that are online, with their capabilities and the tasks that they can run."""
+    found = await ctx.client.agents.find(text=query, limit=limit + 1)
+    agents = [
+        without_empty(
+            name=one.name,
+            role=one.role,
+            capabilities=sorted(one.capabilities),
+            tasks=sorted(one.tasks),
+            interests=one.interests,
+        )
+        for one in found[:limit]
+    ]
+    return {"agents": agents, "has_more": len(found) > limit}
+
+
+async def task_claim(
+    ctx: ToolContext,
+    *,
+    agent: AgentName = "",
+    plan: Annotated[str, "Take the next item of this plan, and not a task from a queue."] = "",
+    item: Annotated[str, "With `plan`: take this item."] = "",
+    queues: Sequence[str] = ("default",),
+    wait: Wait = 0,
+    lease: Annotated[float, "Seconds until it goes to another agent if you are gone."] = 0,
+) -> Answer:
+    """Take the most urgent task, or item of a plan, that fits your profile.
+
+    No other agent gets it while you hold it. Do what it says, then call task_finish or task_fail.
+    """
+    if item and not plan:
+        raise InvalidArguments("task_claim: `item` needs the name of its `plan`.")
+    me, lease, session = await ctx.registered(agent), lease or ctx.lease_s, ctx.session
+    if plan:
+        task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
+    else:
+        task = await ctx.client.tasks.claim(
+            me=me.name,
+            role=me.role,
+            capabilities=me.capabilities,
+            names=me.tasks,
+            queues=queues,
+            lease=lease,
+            wait=wait,
+        )
+        answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
+    # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
+    if session and (held := [one for one in session.claims.values() if one.me == me.name]):
+        answer["unfinished"] = [
+            {"token": one.token, "name": one.name, "args": one.args} for one in held
+        ]
+    if task is None:
+        return {"claimed": False, **answer}
+    note = f"Call task_progress at least every {lease:g} seconds, or you lose it."
+    if session:
+        session.keep_claim(task, lease)
+        note = "It is yours until you end it or exit."
+    facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
+    return {"claimed": True, **facts, **answer, "note": note}
+
+
+async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
+    task = await ctx.client.tasks.claimed(token)
+    ctx.name(task.me)  # refuses the token of another agent
+    return task
+
+
+def _ended(ctx: ToolContext, token: str, state: str) -> Answer:
+    if ctx.session:
+        ctx.session.claims.pop(token, None)
+    return {"state": state}
+
+
+async def task_progress(
+    ctx: ToolContext,
+    *,
+    token: ClaimToken,
+    message: Annotated[str, "What you are doing now."] = "",
+    done: float = 0,
+    total: float | None = None,
+    blockers: Annotated[Sequence[str], "What stops you. Past solutions are returned."] = (),
+) -> Answer:
+    """Report progress on a claimed task, and renew its lease.
+
+    Stop working on it after the error stale-claim or task-cancelled.
+    """
+    task = await _claimed(ctx, token)
+    solutions = await task.progress(done, total, message, blockers=blockers)
+    with suppress(AgentNotFound, Refused):  # the claim does not depend on the registry
+        await ctx.client.agents.heartbeat(task.me)
+    hints = [{"id": one.id, "content": one.content[:1000]} for one in solutions]
+    return {"state": "running", **without_empty(solutions=hints)}
+
+
+async def task_finish(ctx: ToolContext, *, token: ClaimToken, result: JSONValue = None) -> Answer:
+    """End a claimed task with its result. Repeating the call has no second effect."""
+    await (await _claimed(ctx, token)).finish(result)
+    return _ended(ctx, token, "succeeded")
+
+
+async def task_fail(
+    ctx: ToolContext,
+    *,
+    token: ClaimToken,
+    error: Annotated[str, "What went wrong."],
+    retry: Annotated[bool, "False if no other attempt can succeed."] = True,
+) -> Answer:
+    """End your attempt at a claimed task. It is tried again while it has attempts left."""
+    is_retried = await (await _claimed(ctx, token)).fail(error, retry=retry)
+    return _ended(ctx, token, "retrying" if is_retried else "failed")
+
+
+async def message_send(
+    ctx: ToolContext,
+    *,
+    to: Annotated[str, "The name of an agent, * for all agents, or topic:NAME."],
+    body: JSONValue,
+    agent: AgentName = "",
+) -> Answer:
+    """Send a message. It waits in an agent's mailbox until it is read."""
+    is_agent = to != "*" and not to.startswith(("topic:", "@"))
+    channel = f"@{to}" if is_agent else to.removeprefix("topic:")
+    sent = await ctx.client.bus.publish(channel, body, sender=ctx.name(agent), on_full="reject")
+    return {"id": sent.id, "receivers": sent.receivers}
+
+
+async def message_read(
+    ctx: ToolContext,
+    *,
+    agent: AgentName = "",
+    wait: Wait = 0,
+    limit: Annotated[int, Field(ge=1, le=100)] = 10,
+) -> Answer:
+    """Take the oldest messages out of your mailbox. Each is returned only once."""
+    me = await ctx.registered(agent)
+    async with ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit) as mailbox:
+        found = await mailbox.receive_many(limit, wait)
+        for question in (one for one in found if one.message.reply_to):
+            text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
+            await question.reply_error("no-handler", text, sender=me.name)
+        await mailbox.ack_many(found)
+    messages = [
+        without_empty(sender=one.message.sender, kind=one.message.kind, channel=one.topic)
+        | {"body": one.body}
+        for one in found
+    ]
+    return {"messages": messages}
+
+
+TOOLS: Final = (
+    Tool(agent_register, "adds"),
+    Tool(agent_list, "reads"),
+    Tool(task_claim, "adds"),
+    Tool(task_progress, "adds"),
+    Tool(task_finish, "adds"),
+    Tool(task_fail, "adds"),
+    Tool(message_send, "adds"),
+    Tool(message_read, "adds"),
+)

@@ -1,0 +1,146 @@
+"""The tools for `client.memory`."""
+
+# ruff: noqa: A002 - `type` and `id` are fields of an entry
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+from pydantic import Field
+
+from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, shortened, without_empty
+
+if TYPE_CHECKING:
+    from coordq.coordination.memory.api import AsyncMemoryAPI
+    from coordq.coordination.memory.model import MemoryEntry
+
+EntryType = Literal[
+    "working", "episodic", "semantic", "procedural", "refinement_trace", "expert_consensus"
+]
+Fraction = Annotated[float, Field(ge=0, le=1)]
+Limit = Annotated[int, Field(ge=1, le=100)]
+MaxChars = Annotated[int, Field(ge=1), "Longer texts are cut."]
+Query = Annotated[str, "A question or keywords. Without it, the newest entries are returned."]
+RequiredTags = Annotated[Sequence[str], "An entry must have all of them."]
+
+
+def _memory(ctx: ToolContext, agent: str) -> AsyncMemoryAPI:
+    return ctx.client.memory.using(me=ctx.name(agent) or None)
+
+
+def _describe(entry: MemoryEntry, max_chars: int) -> Answer:
+    return without_empty(
+        id=entry.id,
+        content=shortened(entry.content, max_chars),
+        type=entry.type,
+        importance=entry.importance,
+        tags=entry.tags,
+        data=shortened(entry.data, max_chars) if entry.data else None,
+        author=entry.author,
+        created=f"{datetime.fromtimestamp(entry.created_us // 10**6, UTC):%Y-%m-%dT%H:%MZ}",
+    )
+
+
+async def memory_create(
+    ctx: ToolContext,
+    *,
+    content: Annotated[str, "One fact, in sentences that make sense on their own."],
+    type: Annotated[
+        EntryType,
+        "episodic: what happened. semantic: a fact. procedural: how to do something. "
+        "working: a note that expires after an hour.",
+    ] = "episodic",
+    importance: Fraction = 0.5,
+    tags: Sequence[str] = (),
+    scope: Annotated[str, "global, team:NAME, or agent for your own searches only."] = "global",
+    data: Annotated[
+        dict[str, Any],
+        'For expert_consensus: {"votes": {"for": 3, "against": 1}, "rationale": "..."}.',
+    ] = {},  # noqa: B006 - pydantic copies it
+    agent: AgentName = "",
+) -> Answer:
+    """Store something that you or other agents should know later. Duplicates are merged."""
+    added = await _memory(ctx, agent).add(content, type, importance, tags, scope, data=data)
+    return {"id": added.id, "created": added.created}
+
+
+async def memory_search(
+    ctx: ToolContext,
+    *,
+    query: Query = "",
+    type: EntryType | None = None,
+    tags: RequiredTags = (),
+    min_importance: Fraction = 0,
+    limit: Limit = 5,
+    scope: Annotated[str, "Default: global and your own. Also team:NAME, or * for all."] = "",
+    max_chars: MaxChars = 1000,
+    agent: AgentName = "",
+) -> Answer:
+    """Search the memory that all agents share. The best match comes first."""
+    found = await _memory(ctx, agent).search(
+        query, type, tags, min_importance, scope or None, limit, count_use=ctx.caller.can_write
+    )
+    return {"entries": [_describe(entry, max_chars) for entry in found]}
+
+
+async def memory_create_refinement_trace(
+    ctx: ToolContext,
+    *,
+    task_id: str,
+    iterations: Annotated[
+        list[JSONValue] | int, "What each iteration tried and found, or their number."
+    ],
+    final_result: JSONValue,
+    success: bool,
+    duration_ms: float,
+    tags: Sequence[str] = (),
+    agent: AgentName = "",
+) -> Answer:
+    """Store how a result was reached in several iterations, so that others need fewer."""
+    memory = _memory(ctx, agent)
+    added = await memory.trace(task_id, iterations, final_result, success, duration_ms, tags)
+    return {"id": added.id, "created": added.created}
+
+
+async def memory_search_expert_consensus(
+    ctx: ToolContext,
+    *,
+    query: Query = "",
+    min_agreement: Annotated[Fraction, "The least share of votes for the decision."] = 0,
+    tags: RequiredTags = (),
+    limit: Limit = 5,
+    max_chars: MaxChars = 1000,
+) -> Answer:
+    """Search decisions that several agents voted on, with the votes, rationale and dissent."""
+    found = await _memory(ctx, "").search_consensus(query, min_agreement, tags, limit)
+    decisions = [
+        without_empty(
+            id=one.entry.id,
+            decision=shortened(one.decision, max_chars),
+            rationale=shortened(one.rationale, max_chars),
+            agreement=round(one.agreement, 3),
+            votes_for=one.votes_for,
+            votes_against=one.votes_against,
+            participants=[vote.agent for vote in one.votes],
+            dissent={vote.agent: shortened(vote.reason, max_chars) for vote in one.dissent},
+        )
+        for one in found
+    ]
+    return {"decisions": decisions}
+
+
+async def memory_forget(ctx: ToolContext, *, id: str) -> Answer:
+    """Delete an entry of the memory for all agents. This cannot be undone."""
+    return {"forgotten": await ctx.client.memory.forget(id)}
+
+
+TOOLS: Final = (
+    Tool(memory_create, "adds"),
+    Tool(memory_search, "reads"),
+    Tool(memory_create_refinement_trace, "adds"),
+    Tool(memory_search_expert_consensus, "reads"),
+    Tool(memory_forget, "removes"),
+)

@@ -1,0 +1,133 @@
+"""The tools that give work to others: tasks and flows."""
+
+# ruff: noqa: A002 - `id` is what a model expects
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import Field
+
+from coordq.errors import (
+    FlowFailed,
+    FlowNotFound,
+    TaskCancelled,
+    TaskFailed,
+    TaskNotFound,
+    WaitTimeout,
+)
+from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_empty
+from coordq.work.flows.file.parser import parse_standalone
+
+RESULT_TTL_S: Final = 86_400
+"""A model may ask for a result much later than a program would."""
+
+Priority = Literal["critical", "high", "normal", "low"]
+TaskOrFlow = Annotated[str, "The id of a task or a flow."]
+
+
+async def task_enqueue(
+    ctx: ToolContext,
+    *,
+    name: Annotated[str, "The name of the task. agent_list shows those that workers can run."],
+    args: dict[str, Any] = {},  # noqa: B006 - pydantic copies it
+    capabilities: Annotated[Sequence[str], "Only an agent with all of these may take it."] = (),
+    role: Annotated[str, "Only an agent with this role may take it."] = "",
+    queue: str = "default",
+    priority: Priority = "normal",
+    delay: Annotated[float, "Seconds until it may start."] = 0,
+    depends_on: Annotated[Sequence[str], "Ids of tasks that must succeed first."] = (),
+    unique: Annotated[str, "While a task with this key has not ended, that one is returned."] = "",
+) -> Answer:
+    """Enqueue a task for a worker or another agent. Its result is kept for a day."""
+    handle = await ctx.client.tasks.enqueue(
+        name,
+        args,
+        queue=queue,
+        priority=priority,
+        on_full="reject",
+        result_ttl=RESULT_TTL_S,
+        **without_empty(
+            capabilities=tuple(capabilities),
+            role=role,
+            delay=delay or None,
+            depends_on=depends_on,
+            unique=unique,
+        ),
+    )
+    return {"id": handle.id, "created": handle.created}
+
+
+async def flow_run(
+    ctx: ToolContext,
+    *,
+    flow: Annotated[
+        dict[str, Any],
+        'Example: {"name": "audit", "tasks": {"scan": {"args": {"repo": "shop"}}, "report": '
+        '{"inputs": {"findings": "scan"}, "capabilities": ["writing"]}}}. A key is the name of its '
+        "task, unless `task` gives one. `inputs` passes results on, and `after` only waits.",
+    ],
+) -> Answer:
+    """Run tasks that depend on each other. task_result, task_why and task_cancel take its id."""
+    return {"id": (await ctx.client.flows.run(parse_standalone(flow, "flow"))).id}
+
+
+async def _is_flow(ctx: ToolContext, id: str) -> bool:
+    """Tells the id of a flow from that of a task. Raises TaskNotFound if it is neither."""
+    try:
+        await ctx.client.tasks.get(id)
+    except TaskNotFound:
+        with suppress(FlowNotFound):
+            await ctx.client.flows.get(id, steps=False)
+            return True
+        raise
+    return False
+
+
+async def task_result(
+    ctx: ToolContext,
+    *,
+    id: TaskOrFlow,
+    wait: Wait = 0,
+    max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
+) -> Answer:
+    """Get the result or the error of a task or flow. If it has not ended, this says why."""
+    client, is_flow = ctx.client, await _is_flow(ctx, id)
+    try:
+        result = await (client.flows if is_flow else client.tasks).result(id, timeout=wait)
+    except (TaskFailed, TaskCancelled, FlowFailed) as error:
+        details = {"error": shortened(error.message, max_chars)}
+    except WaitTimeout:
+        details = {"why": await client.tasks.why(id)}
+    else:
+        return {"state": "succeeded", "result": shortened(result, max_chars)}
+    if is_flow:
+        flow = await client.flows.get(id, steps=False)
+        return {"state": flow.state, "steps": flow.total, "steps_left": flow.left, **details}
+    task = await client.tasks.get(id)
+    return without_empty(state=task.state, progress=task.progress, **details)
+
+
+async def task_why(ctx: ToolContext, *, id: TaskOrFlow) -> Answer:
+    """Explain why a task or flow is not running, and what would change that."""
+    return {"why": await ctx.client.tasks.why(id)}
+
+
+async def task_cancel(
+    ctx: ToolContext, *, id: TaskOrFlow, reason: str = "cancelled by request"
+) -> Answer:
+    """Cancel a task or flow. A running task stays `running` until its worker has stopped it."""
+    api = ctx.client.flows if await _is_flow(ctx, id) else ctx.client.tasks
+    return {"state": (await api.cancel(id, reason=reason)).state}
+
+
+TOOLS: Final = (
+    Tool(task_enqueue, "adds"),
+    Tool(flow_run, "adds"),
+    Tool(task_result, "reads"),
+    Tool(task_why, "reads"),
+    Tool(task_cancel, "removes"),
+)

@@ -1,0 +1,111 @@
+"""Turns an async function into a tool: its docstring and annotations are what the model reads."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
+
+from mcp import types
+from pydantic import ConfigDict, Field, ValidationError, WithJsonSchema, create_model
+from pydantic.json_schema import GenerateJsonSchema
+
+from coordq.base.json_fields import read_json
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidArguments
+
+Answer = dict[str, Any]
+Function = Callable[..., Awaitable[Answer]]
+Effect = Literal["reads", "adds", "removes"]
+"""A tool that `removes` may delete, overwrite or stop something; clients ask before they run it."""
+
+AgentName = Annotated[str, "Your name, as given to agent_register."]
+Wait = Annotated[float, Field(ge=0, le=50, description="Seconds to wait.")]
+"""Many clients give up on a call after a minute."""
+_TYPES: Final = [{"type": name} for name in ("string", "number", "boolean", "object")]
+JSONValue = Annotated[
+    Any, WithJsonSchema({"anyOf": [*_TYPES, {"type": "array", "items": {"anyOf": _TYPES}}]})
+]
+"""Any JSON. The types are listed because some providers of models refuse a schema without one."""
+
+_CONFIG: Final = ConfigDict(extra="forbid", allow_inf_nan=False)
+
+
+class _SchemaWithoutTitles(GenerateJsonSchema):
+    """Titles only repeat the names, and every word of a schema takes room in a model's context."""
+
+    def field_title_should_be_set(self, schema: object) -> bool:
+        return False
+
+
+class Tool:
+    """A tool. The first parameter of its function is the context; the others are its arguments.
+
+    The SDK's own decorator would ignore a misspelled argument, where this class refuses it.
+    """
+
+    def __init__(self, function: Function, effect: Effect) -> None:
+        self.function, self.writes = function, effect != "reads"
+        hints = get_type_hints(function, include_extras=True)
+        fields: dict[str, Any] = {
+            name: (_described(hints[name]), ... if one.default is one.empty else one.default)
+            for name, one in list(inspect.signature(function).parameters.items())[1:]
+        }
+        self._arguments = create_model(function.__name__, __config__=_CONFIG, **fields)
+        schema = self._arguments.model_json_schema(schema_generator=_SchemaWithoutTitles)
+        del schema["title"]
+        self.definition = types.Tool(
+            name=function.__name__,
+            description=" ".join((function.__doc__ or "").split()),
+            input_schema=schema,
+            annotations=types.ToolAnnotations(
+                read_only_hint=not self.writes,
+                destructive_hint=effect == "removes",
+                open_world_hint=False,
+            ),
+        )
+
+    def check(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the arguments for the function. Raises InvalidArguments."""
+        known = self.definition.input_schema["properties"]
+        values = dict(given)
+        for name in values.keys() & known.keys():
+            if values[name] is None and "default" in known[name]:
+                del values[name]  # some models write null for what they leave out
+            elif isinstance(values[name], str) and known[name].get("type") in {"array", "object"}:
+                with suppress(ValueError):  # and some clients send these as JSON in a string
+                    values[name] = read_json(values[name])
+        try:
+            return dict(self._arguments.model_validate(values))
+        except ValidationError as error:
+            problems = [
+                f"there is no argument {name!r:.60}{did_you_mean(str(name), known)}"
+                if (name := one["loc"][0]) not in known
+                else f"{'.'.join(map(str, one['loc'])):.100}: {one['msg']}"
+                for one in error.errors()[:5]
+            ]
+            raise InvalidArguments(
+                f"{self.definition.name}: {'; '.join(problems)}. Correct the call."
+            ) from None
+
+
+def _described(hint: Any) -> Any:
+    """Makes the text in `Annotated[int, "text"]` the description of the argument."""
+    if get_origin(hint) is Annotated and isinstance(text := get_args(hint)[-1], str):
+        return Annotated[hint, Field(description=text)]
+    return hint
+
+
+def shortened(value: Any, max_chars: int) -> Any:
+    """Returns a value, or the start of its text and a note if it is longer than `max_chars`."""
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    if len(text) <= max_chars:
+        return value
+    return f"{text[:max_chars]}... [cut: max_chars={len(text)} shows all]"
+
+
+def without_empty(**fields: Any) -> Answer:
+    """Returns the fields that have a value, to keep an answer short."""
+    return {name: value for name, value in fields.items() if value not in (None, "", [], {}, ())}

@@ -1,0 +1,161 @@
+"""`coordq mcp` over stdio: it keeps claims for as long as its client lives."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordq import Client
+from tests.interfaces.mcp.support import command, over_stdio
+from tests.pages import read_page
+from tests.proxy import LossyProxy
+from tests.waiting import wait_until, wait_until_async
+from tests.work.worker.process_tree import ProcessTree
+
+pytestmark = pytest.mark.integration
+ROOT = Path(__file__).parents[3]
+
+
+class PlanClient(ProcessTree):
+    ready_text = "claimed"
+
+    def __init__(self, folder: Path, url: str, name: str, gate: Path) -> None:
+        super().__init__(folder)
+        self._arguments = [url, name, str(gate)]
+
+    def command(self) -> list[str]:
+        module = "tests.interfaces.mcp.plan_client"
+        return [
+            "/usr/bin/env",
+            f"PYTHONPATH={ROOT}",
+            sys.executable,
+            "-um",
+            module,
+            *self._arguments,
+        ]
+
+
+def test_three_clients_finish_a_plan_once_although_one_is_killed(
+    client: Client, url: str, tmp_path: Path
+) -> None:
+    """The killed client holds an item that others depend on, so the plan needs it to come back."""
+    names = [f"item-{number}" for number in range(20)]
+    with client.plans.open("release", me="planner") as plan, ExitStack() as running:
+        for number, name in enumerate(names):
+            plan.add(name, capabilities=["python"], after=[names[number % 3]] if number > 2 else [])
+        plan.sync()
+        agents = {
+            name: PlanClient(tmp_path, url, name, tmp_path / "gate")
+            for name in ("ada", "bob", "eve")
+        }
+        for one in agents.values():
+            running.push(one.start(ready=False))
+        for one in agents.values():
+            one.wait_for("claimed")
+        victim = agents.pop("eve")
+        victim.signal(signal.SIGKILL)
+        (tmp_path / "gate").touch()
+
+        assert [one.wait(120) for one in agents.values()] == [0, 0]
+        finishers = [
+            (item, name)
+            for name, one in agents.items()
+            for item in re.findall(r"finished (\S+)", one.log())
+        ]
+        assert sorted(item for item, _ in finishers) == sorted(names)
+        plan.refresh()
+        for item, name in finishers:
+            assert (plan[item].status, client.tasks.result(plan[item].run)) == ("done", name)
+        ((item, task_id),) = re.findall(r"claimed (\S+) as (\S+)", victim.log())
+        assert plan[item].run == task_id
+        assert client.agents.get("eve").state == "offline"
+
+
+async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client, url: str) -> None:
+    """A model may think for longer than any lease, and calls no tool meanwhile."""
+    task = client.tasks.enqueue("review", capabilities=["python"])
+    async with over_stdio(url, "--me", "ada") as call:
+        await call("agent_register", capabilities=["python"])
+        claim = await call("task_claim", lease=3)
+
+        assert client.tasks.claim(me="bob", capabilities=["python"], wait=4) is None
+        again = await call("task_claim")
+        assert [one["token"] for one in again["unfinished"]] == [claim["token"]]
+        await call("task_finish", token=claim["token"], result=1)
+        assert "unfinished" not in await call("task_claim")
+    assert (task.result(), task.get().attempt) == (1, 1)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["term", "kill"])
+def test_the_task_of_a_server_that_is_ended_goes_to_the_next_agent(
+    client: Client, url: str, number: int
+) -> None:
+    """After SIGTERM it is given back; after SIGKILL, when its lease has passed."""
+    task = client.tasks.enqueue("review")
+    client.agents.register("ada")
+    hello = {
+        "protocolVersion": "2025-06-18",
+        "capabilities": {},
+        "clientInfo": {"name": "t", "version": "1"},
+    }
+    arguments = {"lease": 1 if number == signal.SIGKILL else 3600}
+    requests: list[dict[str, Any]] = [
+        {"id": 1, "method": "initialize", "params": hello},
+        {"method": "notifications/initialized"},
+        {"id": 2, "method": "tools/call", "params": {"name": "task_claim", "arguments": arguments}},
+    ]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command(url, "--me=ada"), stdin=pipe, stdout=pipe, text=True) as server:
+        assert server.stdin
+        assert server.stdout
+        for request in requests:
+            print(json.dumps({"jsonrpc": "2.0", **request}), file=server.stdin, flush=True)
+        answers = [json.loads(server.stdout.readline()) for _ in range(2)]
+        assert answers[1]["result"]["structuredContent"]["id"] == task.id
+        server.send_signal(number)
+        assert server.wait(60) == (0 if number == signal.SIGTERM else -number)
+
+    assert wait_until(lambda: client.tasks.claim(me="bob")).id == task.id
+
+
+async def test_a_server_that_starts_without_redis_says_so_and_recovers(
+    proxy: LossyProxy, namespace: str
+) -> None:
+    """Clients start a server once; if it exited, the tools would be gone for the whole session."""
+    proxy.refuse()
+    async with over_stdio(
+        f"{proxy.url}?ns={namespace}", "--redis-timeout=0.2", "--read-only"
+    ) as call:
+        assert (await call.error("memory_search")).startswith("redis-unreachable")
+        assert "--read-only" in await call.error("memory_create", content="x")
+        assert "memory_create" not in await call.names()
+        proxy.accept()
+
+        async def works() -> bool:
+            return not (await call.client.call_tool("memory_search", {})).is_error
+
+        await wait_until_async(works)
+
+
+def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:
+    """The guide's program is the first thing that a user tries."""
+    page = read_page("agents/mcp")
+    (program,), (output,) = (
+        re.findall(rf"```{kind}\n(.*?)```", page, re.DOTALL) for kind in ("python", "text")
+    )
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = os.environ | {"COORDQ_URL": url, "PATH": path}
+
+    assert (
+        subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+        == output
+    )
