@@ -212,13 +212,13 @@ def test_a_claim_ends_with_its_item(fleet: PlanFleet, method: str) -> None:
 def test_a_claim_that_cannot_be_made_enqueues_nothing(fleet: PlanFleet) -> None:
     """Each has an error of its own."""
     ada = fleet.open("ada")
-    for code, item, options in (
-        ("invalid-plan-edit", ada.add("a", task="t"), {}),
-        ("conflict", ada.add("b", after=["a"]), {}),
-        ("invalid-time", ada.add("c"), {"lease": 0}),
-        ("plan-item-not-found", "d", {}),
+    for code, item, lease in (
+        ("invalid-plan-edit", ada.add("a", task="t"), 60),
+        ("conflict", ada.add("b", after=["a"]), 60),
+        ("invalid-time", ada.add("c"), 0),
+        ("plan-item-not-found", "d", 60),
     ):
         with raises_code(code):
-            ada.claim(item, **options)
+            ada.claim(item, lease=lease)
 
     assert not fleet.client.tasks.list()

@@ -375,8 +375,9 @@ async def test_the_async_client_on_other_engines(
         plan.add("b")
         await (await plan.start("a")).cancel()
         await plan.start("b", flow=flow)
+        assert await plan.claim(plan.add("c"))
 
-        assert (await plan.progress()).statuses == {"cancelled": 1, "queued": 1}
+        assert (await plan.progress()).statuses == {"cancelled": 1, "queued": 1, "running": 1}
 
 
 def starts(options: Any = None, /, **fields: Any) -> Callable[[Plan], object]:
