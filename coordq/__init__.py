@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coordq.coordination.gossip.model import GossipMember as GossipMember
     from coordq.coordination.memory.model import AddedEntry as AddedEntry
     from coordq.coordination.memory.model import MemoryEntry as MemoryEntry
+    from coordq.coordination.memory.model import MemoryPage as MemoryPage
     from coordq.coordination.memory.model import MemoryStats as MemoryStats
     from coordq.coordination.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.coordination.memory.records import ExpertVote as ExpertVote
@@ -154,6 +155,7 @@ _MODULE_OF = {
     "LeaderTerm": "coordq.coordination.consensus._sync.api",
     "LogEntry": "coordq.coordination.consensus.log.model",
     "MemoryEntry": "coordq.coordination.memory.model",
+    "MemoryPage": "coordq.coordination.memory.model",
     "MemoryRule": "coordq.coordination.memory.work_history.model",
     "MemoryStats": "coordq.coordination.memory.model",
     "Message": "coordq.fleet.bus.model",

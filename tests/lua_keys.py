@@ -140,6 +140,7 @@ LUA_KEYS = {
     ),
     "limits": "Limits that are set: HASH, name to text, see lua/lib/limit_state.lua.",
     "memory:changes": "Ids of memory entries that changed: STREAM, capped.",
+    "memory:earlier": "Superseded memory entries: ZSET of `<successor> <id>`, all of score 0.",
     "memory:entry:<entry_id>": (
         "The text and the vector of a memory entry: HASH; that of a hot one expires."
     ),
@@ -219,7 +220,6 @@ LUA_KEYS = {
         "When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."
     ),
     "tenant-starts": "How many tasks of each tenant were started: HASH.",
-    "tenants": "Tenants and their weights: HASH.",
     "topology:past": "The last versions of the topology: LIST, capped; shard 0 only.",
     "track-records:times": (
         "When each of the at most 2,000 track records last changed: ZSET; shard 0 only."

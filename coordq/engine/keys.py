@@ -133,6 +133,11 @@ def log(root: str, task_id: str) -> str:
     return f"{root}log:{task_id}"
 
 
+def tenants(root: str) -> str:
+    """Tenants and their weights: HASH."""
+    return f"{root}tenants"
+
+
 def progress(root: str, task_id: str) -> str:
     """A task's progress: STRING, JSON, expires."""
     return f"{root}progress:{task_id}"

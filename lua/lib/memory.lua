@@ -4,6 +4,7 @@ lib/memory: reads and changes the entries of the agents' memory; shard 0 only. N
 The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
 spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
 has ids only, so that nothing forgotten can be read there. A state's `bytes` are those of its text and vector in Redis.
+ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an entry's earlier versions can be found.
 ]]
 local memory = { root = KEYS[1] .. 'memory:' }
 do
@@ -19,6 +20,7 @@ do
   local STATE_BYTES, TEXT_BYTES, ITEM_BYTES = 220, 600, 110
   local MAXMEMORY_SHARE = 0.25
   local limit, used
+  local relinks_left = 50 -- in one script
 
   function memory.whole(number) return string.format('%.0f', number) end
 
@@ -65,14 +67,31 @@ do
     return memory.limit() == 0 and most or math.min(most, math.max(1000, math.floor(limit / 1000)))
   end
 
+  -- Returns the ids of up to `most` entries that an entry has superseded directly.
+  function memory.earlier(id, most)
+    local ids = redis.call('ZRANGEBYLEX', root .. 'earlier', '[' .. id .. ' ', '(' .. id .. '!', 'LIMIT', 0, most)
+    for at, link in ipairs(ids) do ids[at] = string.sub(link, #id + 2) end
+    return ids
+  end
+
+  function memory.unlink(successor, id) redis.call('ZREM', root .. 'earlier', successor .. ' ' .. id) end
+
   -- Returns what an entry adds to the counters: its group, the bytes of hot and warm, and all its bytes in Redis.
+  -- It also returns the entry's successor.
   local function counted(state)
     local size = STATE_BYTES + #state.namespace + #state.scope + #state.tags
     if state.bytes > 0 then size = size + TEXT_BYTES + state.bytes end
-    return { group = group(state), bytes = state.tier == 'cold' and 0 or state.bytes, size = size }
+    local successor = state.superseded_by ~= '' and state.superseded_by or nil
+    if successor then size = size + 2 * ITEM_BYTES end
+    local bytes = state.tier == 'cold' and 0 or state.bytes
+    return { group = group(state), bytes = bytes, size = size, successor = successor }
   end
 
-  local function recount(old, new)
+  local function recount(id, old, new)
+    if old.successor ~= new.successor then
+      if old.successor then memory.unlink(old.successor, id) end
+      if new.successor then redis.call('ZADD', root .. 'earlier', 0, new.successor .. ' ' .. id) end
+    end
     if old.group ~= new.group then
       count('counts', old.group, -1)
       count('counts', new.group, 1)
@@ -108,7 +127,7 @@ do
     redis.call('HSET', root .. 'known', id, memory.encode(state))
     local old = state.counted or {}
     state.counted = counted(state)
-    recount(old, state.counted)
+    recount(id, old, state.counted)
   end
 
   -- Makes the clients read an entry again. The time tells this change from one that a failover has lost.
@@ -174,14 +193,42 @@ do
     redis.call('ZREM', root .. 'review', id)
     redis.call('ZREM', root .. 'hot', id)
     redis.call('ZREM', root .. 'warm', id)
-    if state then recount(state.counted, {}) end
+    if state then recount(id, state.counted, {}) end
     memory.changed(id)
   end
 
-  -- Removes up to `most` hot entries whose time is over. Returns how many.
+  -- Gives the entries that `id` has superseded another successor; with '' they are current again.
+  -- Returns false if some are left for a later script.
+  function memory.relink(id, successor)
+    for _, each in ipairs(memory.earlier(id, relinks_left + 1)) do
+      if relinks_left == 0 then return false end
+      relinks_left = relinks_left - 1
+      memory.unlink(id, each)
+      local state = memory.read(each)
+      if state and state.superseded_by == id then
+        state.superseded_by = successor ~= each and successor or ''
+        memory.update(each, state, true)
+        memory.review(each, state)
+      end
+    end
+    return true
+  end
+
+  -- Removes an entry that has expired or is dropped. Those that it has superseded take its place.
+  -- Returns false if that takes another script.
+  function memory.retire(id)
+    local state = memory.read(id)
+    if not memory.relink(id, state and state.superseded_by or '') then return false end
+    memory.delete(id)
+    return true
+  end
+
+  -- Removes up to `most` hot entries whose time is over. Returns how many; `most` if more may be left.
   function memory.expire(most)
     local ids = redis.call('ZRANGEBYSCORE', root .. 'hot', '-inf', memory.whole(now), 'LIMIT', 0, most)
-    for _, id in ipairs(ids) do memory.delete(id) end
+    for _, id in ipairs(ids) do
+      if not memory.retire(id) then return most end
+    end
     return #ids
   end
 

@@ -15,17 +15,31 @@ end
 local earlier = memory.earlier_result(nonce)
 if earlier then return reply(earlier) end
 
-local old = old_id ~= '' and memory.live(old_id)
-if old_id ~= '' and not old then return { 'missing' } end
-if old and old.superseded_by ~= '' and old.superseded_by ~= id then return { 'superseded', old.superseded_by } end
-
 -- A full Redis refuses only the first write of a script, so that one must need memory.
 redis.call('HSETNX', root .. 'totals', 'bytes', 0)
 memory.expire(10)
 
+-- Returns the state of an entry, after removing successors that have expired or that Redis has lost.
+local function settled(each)
+  local found = memory.live(each)
+  for _ = 1, 10 do
+    if not found or found.superseded_by == '' or memory.live(found.superseded_by) then break end
+    memory.retire(found.superseded_by)
+    found = memory.live(each)
+  end
+  return found
+end
+
+if not state and redis.call('HEXISTS', root .. 'known', id) == 1 and not memory.retire(id) then memory.delete(id) end
+if old_id ~= '' then settled(old_id) end
+state = settled(id)
+local old = old_id ~= '' and memory.live(old_id)
+if old_id ~= '' and not old then return { 'missing' } end
+if old and old.superseded_by ~= '' and old.superseded_by ~= id then return { 'superseded', old.superseded_by } end
+if ttl_ms < 0 then ttl_ms = math.max(0, old.expires_ms - now) end
+
 local new = state and 0 or 1
 if not state then
-  if redis.call('HEXISTS', root .. 'known', id) == 1 then memory.delete(id) end
   local created_us = math.max(now_us, memory.forgotten(id) + 1)
   state = {
     version = created_us - 1, created_us = created_us, count = 0, uses = 0, expires_ms = now, bytes = 0,

@@ -13,7 +13,7 @@ ARGV[5]  scope       whose entry it is
 ARGV[6]  type        of the entry
 ARGV[7]  importance  0 to 1
 ARGV[8]  tags        with commas between them
-ARGV[9]  ttl_ms      0 for an entry that stays
+ARGV[9]  ttl_ms      0 for an entry that stays; -1: as long as the one that it replaces
 ARGV[10] supersedes  the id of the entry that this one replaces, or ''
 ARGV[11] tier_max    how many entries may be hot, and how many warm
 ARGV[12] bytes_max   of the bodies and vectors of both together

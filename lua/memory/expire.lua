@@ -3,7 +3,7 @@ memory/expire: removes what is left of up to 50 hot entries whose time to live i
 
 KEYS[1]  root        prefix of every key of the shard
 
-Returns  how many were removed
+Returns  how many were removed; 50 if more may be left
 ]]
 --- @include lib/clock
 --- @include lib/memory

@@ -1,31 +1,70 @@
 --[[
-memory/forget: removes an entry from Redis, and leaves a tombstone for the cold store; shard 0 only.
+memory/forget: removes an entry and its earlier versions from Redis, and leaves tombstones for the cold store; shard 0 only.
 
-Entries that were merged with it say the same, and go too.
+Entries that were merged with it say the same, and go too. Many versions take several calls with the same nonce. The
+entry itself goes last, so a caller that stops half-way leaves no version behind that nothing leads to.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  nonce       of this call
 ARGV[2]  id          of the entry
 
-Returns  {found, version}
-         found       1 if Redis knew the entry, else 0
-         version     copies up to this one are forgotten; 0 if there can be none
+Returns  {found, since_us}
+         found       1 if Redis knew the entry, else 0; -1: call again
+         since_us    no tombstone of the calls with this nonce is older
 ]]
 --- @include lib/clock
 --- @include lib/memory
+local ERASE_MAX = 20
 local nonce, id = ARGV[1], ARGV[2]
-local found = memory.earlier_result(nonce)
-if not found then
-  found = memory.live(id) and 1 or 0
-  for _, each in ipairs(memory.merged(id)) do
-    local state = memory.live(each)
-    memory.delete(each)
-    if not state or state.tier ~= 'hot' then
-      local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(each))
-      redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), each)
-    end
-  end
-  memory.keep_result(nonce, found)
+local began = nonce .. ':began'
+
+local function reply(found)
+  local times = redis.call('ZMSCORE', memory.root .. 'nonces', began, nonce)
+  return { found, memory.whole(tonumber(times[1] or times[2] or now_us) - 1) }
 end
-return { found, memory.whole(memory.forgotten(id)) }
+
+local function erase(each)
+  local state = memory.live(each)
+  memory.delete(each)
+  if not state or state.tier ~= 'hot' then
+    local version = math.max(now_us, state and state.version + 1 or 0, memory.forgotten(each))
+    redis.call('ZADD', memory.root .. 'forgotten', memory.whole(version), each)
+  end
+end
+
+-- Erases what the merged entries have superseded, directly or not. Returns false if some are left.
+local function erase_earlier(merged)
+  local is_merged, left = {}, ERASE_MAX
+  for _, each in ipairs(merged) do is_merged[each] = true end
+  for _, each in ipairs(merged) do
+    repeat
+      local before = left
+      for _, earlier in ipairs(memory.earlier(each, #merged + 1)) do
+        if not is_merged[earlier] then
+          local state = memory.read(earlier)
+          local is_version = not state or state.superseded_by == each
+          if left == 0 or is_version and not memory.relink(earlier, each) then return false end
+          memory.unlink(each, earlier)
+          if is_version then erase(earlier) end
+          left = left - 1
+        end
+      end
+    until left == before
+  end
+  return true
+end
+
+local found = memory.earlier_result(nonce)
+if found then return reply(found) end
+-- What an expired entry has superseded is current again, and stays.
+if memory.read(id) and not memory.live(id) and not memory.retire(id) then return reply(-1) end
+local merged = memory.merged(id)
+if not erase_earlier(merged) then
+  if not memory.earlier_result(began) then memory.keep_result(began, 0) end
+  return reply(-1)
+end
+found = memory.live(id) and 1 or 0
+for _, each in ipairs(merged) do erase(each) end
+memory.keep_result(nonce, found)
+return reply(found)

@@ -28,8 +28,8 @@ for at = 4, #ARGV, 3 do
   elseif action == 'review' then
     if same or not state then changed = changed + redis.call('ZREM', root .. 'review', id) end
   elseif same and state.uses == tonumber(ARGV[at + 2]) then
-    if action == 'archive' then memory.unload(id, in_redis) else memory.delete(id) end
-    changed = changed + 1
+    if action == 'archive' then memory.unload(id, in_redis) end
+    if action == 'archive' or memory.retire(id) then changed = changed + 1 end
   end
 end
 if action == 'drop' and in_redis and changed > 0 then redis.pcall('HINCRBY', root .. 'totals', 'dropped', changed) end

@@ -4,6 +4,8 @@ memory/read_changes: returns the ids of the entries that changed after a cursor;
 A cursor names a change by its stream id, entry and time. If the stream does not have just that change, it was trimmed
 or lost in a failover, and the caller must compare all versions: see memory/list_versions.
 
+It first removes expired entries, because those that they have superseded are current again.
+
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  cursor      from the last call, or ''
@@ -11,7 +13,11 @@ ARGV[1]  cursor      from the last call, or ''
 Returns  {status, cursor, ids}
          status      'done'; 'more' if further changes wait; 'lost', with the cursor of the newest change
 ]]
-local PAGE = 500
+--- @include lib/clock
+--- @include lib/memory
+local PAGE, EXPIRE_MAX = 500, 50
+local _, expired = pcall(memory.expire, EXPIRE_MAX) -- a server that takes no writes can still be searched
+if expired == EXPIRE_MAX then return { 'more', ARGV[1], {} } end
 local key = KEYS[1] .. 'memory:changes'
 
 local function cursor(change) return change and change[1] .. ' ' .. table.concat(change[2], ' ') or '' end

@@ -10,8 +10,8 @@ ARGV[2]  shard     whose events these are | "plans" for snapshots of plans
 ARGV[3]  after     the cursor as the caller has read it; "" if there was none
 ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
-ARGV[6]  summaries lines of "<agent> <task> <event> <ms> <JSON>"; each replaces an older one
-                   of the same agent, task and event, unless work_history/forget has left a tombstone for it
+ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; each replaces an older one
+                   of the same agent, task, event and tenant, unless work_history/forget has left a tombstone for it
 ARGV[7...]         entries: for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing

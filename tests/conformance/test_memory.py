@@ -12,5 +12,8 @@ def test_an_entry_is_added_found_superseded_and_forgotten(engine_url: str, names
         new = memory.supersede(old.id, "deploys work", ttl=600)
 
         assert [one.id for one in memory.search("deploy")] == [new.id]
+        lines = list(memory.export())
+        assert (memory.forget_scope("global"), memory.import_(lines)["imported"]) == (2, 2)
+        assert [one.id for one in memory.list().entries] == [new.id]
         assert memory.forget(old.id)
         assert memory.namespaces() == {"default": 1}

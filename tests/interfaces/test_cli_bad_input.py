@@ -153,7 +153,6 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "drain of nobody": (["fleet", "workers", "drain", "web-9"], 3, "worker-not-found", "web-9"),
     "an unknown command": (["dance"], 2, "usage", "no command 'dance'"),
     "a command of Celery": (["revoke"], 2, "usage", "did you mean 'cancel'"),
-    "a list of the memory": (["memory", "list"], 2, "usage", "did you mean 'memory search'"),
     "a worker on nothing": (["worker", "/no/such/workers.py"], 1, "", ""),
     "a worker with a lease below its beat": (
         ["worker", "x", "--lease", "1s"],

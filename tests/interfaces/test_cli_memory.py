@@ -45,6 +45,24 @@ def test_the_commands_of_the_guide_run(shell: Shell) -> None:
         assert shell.json(*words(line.removeprefix("coordq memory "))), line
 
 
+def test_a_scope_is_listed_exported_forgotten_and_imported(shell: Shell, client: Client) -> None:
+    """Nothing is forgotten without confirmation, and an export has all namespaces."""
+    old = client.memory.add("one\u2028\x1b[2J", scope="agent:eve")
+    client.memory.supersede(old.id, "two")
+    client.memory.using("shop").add("three")
+    first = shell.json(*words("list --superseded --limit 1"))
+    rest = shell.json(*words(f"list --superseded --cursor {first['next_cursor']}"))
+    assert (len(first["entries"]), len(rest["entries"]), rest["next_cursor"]) == (1, 1, None)
+    assert "--cursor" in shell(*words("list --superseded --limit 1")).stderr
+    exported = shell(*words("export")).stdout
+
+    assert shell(*words("forget --scope agent:eve")).exit_code == 2
+    assert shell(*words(f"forget {old.id} --scope agent:eve --yes")).exit_code == 2
+    assert shell.json(*words("forget --scope agent:eve --yes"))["count"] == 2
+    assert shell(*words("import -"), input=exported).stdout == "2 imported, 1 known, 0 expired\n"
+    assert shell(*words("export")).stdout == exported
+
+
 def test_a_known_text_prints_the_same_id(shell: Shell) -> None:
     """A script that is run twice gets the same output, and a person is told."""
     first, again = shell.json(*words("add fact")), shell(*words("add fact"))

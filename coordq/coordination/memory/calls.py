@@ -89,10 +89,11 @@ def add(
     *,
     ttl: float | timedelta | None = None,
     supersedes: str = "",
+    keep_expiry: bool = False,
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores a `new_entry`.
+    """Stores a `new_entry`. keep_expiry: it expires with the entry that it supersedes, or never.
 
     Raises Refused (memory-full), InvalidOption, NotFound (memory-entry-not-found), Conflict.
     """
@@ -105,11 +106,27 @@ def add(
         return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
 
     identity = (entry.id, encode_body(entry), entry.namespace, entry.scope, entry.type)
-    options = (entry.importance, ",".join(entry.tags), validation.ttl_ms(ttl, entry.type))
+    ttl_ms = -1 if keep_expiry else validation.ttl_ms(ttl, entry.type)
+    options = (entry.importance, ",".join(entry.tags), ttl_ms)
     limits = (tier_max, bytes_max, validation.TAGS_MAX)
     return Call(
         "memory/add", SHARD, (new_id(), *identity, *options, supersedes, *limits), read_reply
     )
+
+
+def import_entry(entry: MemoryEntry, *, lost: bool = False) -> Call[AddedEntry | str]:
+    """Stores an entry with its state. Else it returns "expired", or the tier of the known entry.
+
+    lost: replaces a known entry whose text is not in Redis. Raises Refused (memory-full).
+    """
+    added = add(entry)
+
+    def read_reply(reply: list[Any]) -> AddedEntry | str:
+        return reply[-1].decode() if reply[0] in {b"expired", b"known"} else added.read(reply)
+
+    state = (entry.created_us, entry.count, entry.uses, entry.used_ms, entry.expires_ms or 0)
+    args = (int(lost), *state, entry.superseded_by or "", *added.args)
+    return Call("memory/import", SHARD, args, read_reply)
 
 
 def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
@@ -149,10 +166,13 @@ def _over_share(subject: str, limit_bytes: int, tier: str) -> Refused:
     )
 
 
-def forget(entry_id: str) -> Call[tuple[bool, int]]:
-    """Removes an entry. Returns whether Redis knew it, and the version of its tombstone or 0."""
-    args = (new_id(), entry_id)
-    return Call("memory/forget", SHARD, args, lambda reply: (bool(reply[0]), int(reply[1])))
+def forget(entry_id: str) -> Call[tuple[int, int]]:
+    """Removes an entry and its earlier versions.
+
+    Returns 1 if Redis knew it, else 0, or -1 if the same call has to be run again; and a version
+    below which none of its tombstones is.
+    """
+    return Call("memory/forget", SHARD, (new_id(), entry_id), lambda it: (it[0], int(it[1])))
 
 
 def read(ids: Sequence[str]) -> Call[list[StoredEntry]]:

@@ -29,7 +29,7 @@ class MemoryEntry(JSONFields):
     """From 0 to 1; the highest that anybody gave it."""
     tags: tuple[str, ...] = ()
     scope: str = validation.GLOBAL
-    """`global`, `team:<name>` or `agent:<name>`."""
+    """`global`, `team:<name>`, `agent:<name>` or `tenant:<name>`."""
     namespace: str = "default"
     data: Mapping[str, Any] = field(default_factory=dict, hash=False)
     author: str | None = None
@@ -72,6 +72,15 @@ class AddedEntry(JSONFields):
     def id(self) -> str:
         """The id of the entry."""
         return self.entry.id
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryPage(JSONFields):
+    """A page of `client.memory.list`."""
+
+    entries: list[MemoryEntry]
+    next_cursor: str | None
+    """The `cursor` of the next page; None after the last one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping
@@ -29,6 +30,7 @@ TAG_LENGTH_MAX: Final = 120
 DEPTH_MAX: Final = 50
 WORKING_TTL_S: Final = 3600
 TTL_MAX_S: Final = 365 * 86_400
+_OWNERS: Final = ("team:", "agent:", "tenant:")
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
@@ -71,9 +73,10 @@ def check_fraction(option: str, value: object) -> float:
 
 def check_scope(scope: object) -> str:
     """Returns a scope. Raises InvalidOption, InvalidInput (invalid-name)."""
-    if not isinstance(scope, str) or not (scope == GLOBAL or scope.startswith(("team:", "agent:"))):
+    if not isinstance(scope, str) or not (scope == GLOBAL or scope.startswith(_OWNERS)):
         raise InvalidOption(
-            f"scope={scope!r:.60}: use 'global', 'team:<name>' or 'agent:<name>'.", option="scope"
+            f"scope={scope!r:.60}: use 'global', 'team:<name>', 'agent:<name>' or 'tenant:<name>'.",
+            option="scope",
         )
     if scope != GLOBAL:
         check_name(*scope.split(":", 1))
@@ -116,6 +119,8 @@ def ttl_ms(ttl: object, entry_type: str) -> int:
     if ttl is None:
         return WORKING_TTL_S * 1000 if entry_type == "working" else 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if seconds == math.inf:
+        return 0
     if not is_number(seconds, 0.001, TTL_MAX_S):
         raise invalid_time("ttl", f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.")
     return round(seconds * 1000)

@@ -128,8 +128,6 @@ def _reasons(
         reasons.append(f"takes {format_duration(mean_ms)} on average, {beside}")
     if breaker == HALF_OPEN:
         reasons.append("its circuit breaker is half-open, which halves its score")
-    if view.state == "external":
-        reasons.append("it runs outside of workers, so its runs are not counted")
     return tuple(reasons)
 
 
@@ -150,6 +148,7 @@ def _capacity(view: AgentView) -> str:
 def _success(view: AgentView) -> str:
     runs = view.succeeded + view.failed
     if not runs:
-        return "has not run yet, so its success rate is unknown"
+        # Workers report their totals at intervals, so a track record may have runs before them.
+        return "its overall success rate is not known yet"
     least = wilson_interval(view.succeeded, runs)[0]
     return f"{view.succeeded} of {pluralize(runs, 'run')} succeeded: a rate of at least {least:.0%}"

@@ -29,7 +29,6 @@ _INSTEAD_IN_GROUP: Final = {
     ("coordq", "dlq"): "queue dead-letter",
     ("coordq", "verdicts"): "judges",
     ("coordq", "version"): "--version",
-    ("memory", "list"): "memory search",
     ("plan", "milestones"): "plan show",
     **{
         ("task", name): f"coordq {name}"

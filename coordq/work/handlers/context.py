@@ -191,10 +191,12 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
     def memory(self) -> Any:
         """`ctx.client.memory` as this agent: it is the author, and searches include its own scope.
 
-        `add(..., scope="agent")` keeps an entry to the agent.
+        `add(..., scope="agent")` keeps an entry to the agent, and `scope="tenant"` to the tenant of
+        this task. `past_work` and `assignments` show only the tasks of that tenant.
         """
         client: Any = self.client
-        return client.memory.using(me=self.agent or None)
+        tenant = getattr(self._claim.spec, "tenant", "")
+        return client.memory.using(me=self.agent or None, tenant=tenant or None)
 
     @property
     def cancelled(self) -> bool:

@@ -22,6 +22,9 @@ from coordq.errors import CoordqError, Refused, StaleEpoch
 from coordq.fleet.agents.track_record import (
     TrackRecord,
 )
+from coordq.work.tasks.calls.finish import finish
+from coordq.work.tasks.calls.heartbeat import reclaim_expired
+from coordq.work.tasks.events.model import add_event
 from tests.coordination.memory.work_history_support import claim, record_all, recorder, root, run
 from tests.coordination.memory.work_history_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.fleet.supervisor.supervisor_process import SupervisorProcess
@@ -111,6 +114,64 @@ def test_a_lost_reply_has_no_second_effect(client: Client, proxy: LossyProxy, na
 
     assert (proxy.dropped, client.memory.rules(), kept(client)) == (1, [rule], sorted(ids))
     assert client.memory.track_records()[0].outcomes == "ff"
+
+
+def test_a_rule_keeps_partitions_and_their_healing(client: Client) -> None:
+    """They are found by a search, but are neither past work nor solutions."""
+    client.memory.set_rule("network", ["partition-detected", "partition-healed"])
+    client.engine.run(add_event(0, "rack-b", "partition-detected", "3 of 4 workers are silent"))
+    client.engine.run(add_event(0, "rack-b", "partition-healed", "2 claims were lost"))
+    record_all(client)
+
+    found = client.memory.search("network partition", tags=["fleet-event"])
+    assert {one.content for one in found} == {
+        "Zone rack-b was cut off by a network partition: 3 of 4 workers are silent",
+        "Zone rack-b is back after a network partition: 2 claims were lost",
+    }
+    assert client.memory.past_work() == client.memory.solutions("network partition") == []
+
+
+def lose_claim(client: Client, agent: str) -> coordq.ClaimedTask:
+    """Claims a task, and lets its lease expire."""
+    task = claim(client, agent)
+    client.engine.execute(0, "ZADD", f"{root(client)}lease", 1, f"{task.id}|{task.fence}")
+    client.engine.execute(0, "DEL", lua_key(root(client), "reclaim-grace"))
+    client.engine.run(reclaim_expired(0))
+    return task
+
+
+def test_a_rule_keeps_lost_claims(client: Client) -> None:
+    """The refused outcome does not take the place of the real one in past work."""
+    client.memory.set_rule("lost", ["lease-expired", "stale-outcome"])
+    client.tasks.enqueue("deploy")
+    late = lose_claim(client, "ada")
+    claim(client, "bob").finish()
+    client.engine.run(finish(0, [late._outcome("succeeded", b"null")]))  # as a worker does
+    record_all(client)
+
+    found = {one.data["event"]: one.author for one in client.memory.past_work()}
+    assert found == {"lease-expired": "ada", "succeeded": "bob", "stale-outcome": None}
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_several_attempts_make_one_trace(client: Client, *, new_leader: bool) -> None:
+    """A new leader knows the earlier attempts, but not their errors. One attempt makes none."""
+    client.memory.set_rule("lessons", ["refined"])
+    run(client, "ada", "deploy", "sf")
+    leader, task_id = recorder(client), client.tasks.enqueue("deploy", {"key": "hunter2"}).id
+    claim(client, "ada").fail("the cache is full", delay=0)
+    leader.record_page()
+    lose_claim(client, "eve")
+    claim(client, "bob").finish("hunter2")
+    (recorder(client, 2) if new_leader else leader).record_page()
+
+    (trace,) = client.memory.search()
+    steps = [(one["agent"], one["event"]) for one in trace.data["iterations"]]
+    assert steps == [("ada", "retrying"), ("eve", "lease-expired"), ("bob", "succeeded")]
+    assert (trace.type, trace.data["task_id"]) == ("refinement_trace", task_id)
+    assert (trace.data["iteration_count"], trace.data["success"]) == (3, True)
+    assert "hunter2" not in json.dumps(trace.to_json())
+    assert len(client.memory.solutions("full cache")) == (0 if new_leader else 1)
 
 
 def test_events_wait_while_the_memory_is_full(client: Client) -> None:

@@ -61,7 +61,7 @@ class Tiers:
         self._before: Callable[[Any], object] = id
         engine = observed(self.engine, self._step)
         self.cold = ObservedColdTier(engine, self._step)
-        self._observed = engine
+        self.observed = engine
         self.root = f"{keys.root(namespace, 0)}memory:"
 
     def _step(self, step: object) -> None:
@@ -73,7 +73,7 @@ class Tiers:
 
     def mover(self) -> TierMover:
         """A new mover, whose steps `run` observes."""
-        return TierMover(self._observed, self.cold)
+        return TierMover(self.observed, self.cold)
 
     def run(self, operation: Callable[[], Any], before: Callable[[Any], object]) -> Any:
         """Runs an operation of `mover` or `cold`, and calls `before` with each step."""
@@ -557,5 +557,6 @@ def test_an_emptied_redis_brings_nothing_back(tiers: Tiers, redis_url: str, name
             await janitor.stop()
 
     asyncio.run(lead())
-    assert not memory.add("port 80").created
     assert tiers.found() == {"stays": "cold"}
+    assert not memory.add("port 80").created
+    assert tiers.found() == {"stays": "cold", "port 80": "warm"}  # its successor was lost

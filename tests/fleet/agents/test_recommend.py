@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from coordq.base.confidence_interval import wilson_interval
 from coordq.fleet.agents.directory import AgentView
 from coordq.fleet.agents.recommend import Recommendation, recommend
+from coordq.fleet.agents.track_record import TrackRecord, experience_by_agent
 
 ROUNDING = 1e-12
 
@@ -120,10 +121,25 @@ def test_reasons_have_the_numbers_behind_the_score() -> None:
     assert found["fast"].reasons[-1] == "takes 500ms on average, the fastest"
     assert found["out"].reasons == (
         "25% busy, as it reports",
-        "has not run yet, so its success rate is unknown",
-        "it runs outside of workers, so its runs are not counted",
+        "its overall success rate is not known yet",
     )
     assert found["slow"].to_json()["parts"]["speed"] == pytest.approx(0.417)
+
+
+def test_reasons_do_not_deny_the_runs_that_they_count() -> None:
+    """The runs of outside agents count, and a track record may be ahead of a worker's totals."""
+    out = agent("out", state="external", workers=(), slots=0, succeeded=1)
+    experience = experience_by_agent([TrackRecord("new", "deploy", "s", 1)], "deploy")
+
+    found = recommend([out, agent("new")], 2, experience=experience)
+
+    assert {one.agent.name: one.reasons[1:] for one in found} == {
+        "out": ("1 of 1 run succeeded: a rate of at least 21%",),
+        "new": (
+            "its overall success rate is not known yet",
+            "at similar tasks (deploy) it succeeded in 1 of its last 1",
+        ),
+    }
 
 
 def test_without_candidates_the_answer_is_empty() -> None:

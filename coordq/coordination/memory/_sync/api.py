@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -19,34 +19,38 @@ from coordq.base.ids import is_id
 from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import read_each, read_int
-from coordq.coordination.memory import calls, records, validation
+from coordq.coordination.memory import calls, json_lines, records, validation
 from coordq.coordination.memory import keys as memory_keys
-from coordq.coordination.memory.model import AddedEntry, MemoryEntry, MemoryStats, new_entry
+from coordq.coordination.memory._sync import listing
+from coordq.coordination.memory._sync.eraser import MemoryEraser
+from coordq.coordination.memory.model import (
+    AddedEntry,
+    MemoryEntry,
+    MemoryPage,
+    MemoryStats,
+    new_entry,
+)
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search._sync.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
-from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
+from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
-from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history._sync.api import WorkHistoryAPI
-from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.engine import keys
-from coordq.engine.call import PAGE, Call
-from coordq.engine.replication import replicated
+from coordq.engine._sync.scan import scan_pairs
+from coordq.engine.call import Call
 from coordq.engine.sync_concurrency import per_loop, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     InvalidInput,
     InvalidOption,
     NotFound,
-    NotReplicated,
     ReadOnly,
-    RedisAccessDenied,
     RedisFull,
     Refused,
     is_error,
@@ -55,6 +59,7 @@ from coordq.errors import (
 from coordq.fleet.routing.similarity.embedder import Embedding
 
 T = TypeVar("T")
+EXPORT_PAGE: Final = 500
 EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
@@ -70,10 +75,12 @@ class MemoryAPI(WorkHistoryAPI):
         self._index = per_loop(lambda: MemoryIndex(engine))
         self._cold = ColdTier(engine)
         self._mover = TierMover(engine, self._cold)
+        self._eraser = MemoryEraser(engine, self._cold)
         self._embedder = MemoryEmbedder()
         self._memory_namespace = "default"
         self._agent: str | None = None
         self._team: str | None = None
+        self._tenant: str | None = None
 
     def using(
         self,
@@ -81,6 +88,7 @@ class MemoryAPI(WorkHistoryAPI):
         *,
         me: str | None = None,
         team: str | None = None,
+        tenant: str | None = None,
         embedder: Embedding = None,
     ) -> Self:
         """Returns a view with other defaults; what is not given stays. It costs no call.
@@ -88,12 +96,16 @@ class MemoryAPI(WorkHistoryAPI):
         namespace: a separate part of the memory, such as a project's; at first "default".
         me, team: the calling agent, which is the author, and its team. Their scopes are searched
             together with "global".
+        tenant: whose tasks `past_work` and `assignments` show; its scope is searched too. At first
+            they show only tasks without a tenant; "*" shows those of all.
         embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
         """
         view, changes = copy(self), dict[str, object]()
         for kind, name in (("memory_namespace", namespace), ("agent", me), ("team", team)):
             if name is not None:
                 changes[f"_{kind}"] = check_name(kind.replace("_", " "), name)
+        if tenant is not None:
+            changes["_tenant"] = tenant if tenant == "*" else check_name("tenant", tenant)
         if embedder is not None:
             changes["_embedder"] = MemoryEmbedder(embedder)
         vars(view).update(changes)
@@ -117,9 +129,11 @@ class MemoryAPI(WorkHistoryAPI):
 
         type: working, episodic, semantic, procedural, refinement_trace or expert_consensus.
         importance: from 0 to 1. tags: up to 32.
-        scope: "global" (default), "team:<name>", "agent:<name>"; "team" and "agent" are the view's.
+        scope: "global" (default), "team:<name>", "agent:<name>" or "tenant:<name>". Without the
+            name, it is the view's.
         data: JSON that is kept with it; its texts are searched too. With the content at most 1 MiB.
         ttl: seconds after which it is gone; such an entry is hot. An hour for `working`, else none.
+            With `math.inf` it never expires.
 
         Raises PayloadTooLarge, Refused (memory-full), RedisFull.
         """
@@ -133,13 +147,11 @@ class MemoryAPI(WorkHistoryAPI):
             data=data,
             author=self._agent,
         )
-        return self._store(entry, ttl)
+        return self._store(calls.add(entry, ttl=ttl))
 
-    def _store(
-        self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
-    ) -> AddedEntry:
-        added = self._with_room(calls.add(entry, ttl=ttl, supersedes=supersedes))
-        if self._mover.is_overdue(added):
+    def _store(self, call: Call[T]) -> T:
+        added = self._with_room(call)
+        if isinstance(added, AddedEntry) and self._mover.is_overdue(added):
             self._mover.make_room()
         return added
 
@@ -158,8 +170,7 @@ class MemoryAPI(WorkHistoryAPI):
         It counts no use. Raises NotFound (memory-entry-not-found), ColdStoreUnreachable,
         WrongColdStore.
         """
-        found = self._engine.run(calls.read([validation.check_id(entry_id)]))
-        return found[0].entry if found else self._cold.get(entry_id)
+        return self._cold.get(validation.check_id(entry_id))
 
     def explain(self, entry_id: str, /) -> TierExplanation:
         """Says why an entry is in its tier, and how strong it is. Raises the errors of `get`."""
@@ -175,6 +186,8 @@ class MemoryAPI(WorkHistoryAPI):
     def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
+        Its earlier versions, which it has superseded, are removed with it, whatever their scope.
+
         It also takes the id of a task from `past_work`, which then no longer shows that outcome.
         The task's own record stays.
 
@@ -182,63 +195,32 @@ class MemoryAPI(WorkHistoryAPI):
         behind Sentinel also if none is connected: the entry is gone, but a failover may undo that.
         """
         if is_id(validation.check_forgettable_id(entry_id)):
-            ended = task_summaries.ended_version(self._engine, entry_id)
-            return self._forget_confirmed(entry_id, forget_summary(entry_id, ended))
-        self._forget_outcome(entry_id)  # first: the wait for the replica then covers both
-        try:
-            found, version = self._forget_confirmed(entry_id, calls.forget(entry_id))
-        except NotReplicated:
-            self._cold.forget(entry_id)
-            raise
-        if version:
-            self._cold.forget(entry_id)
-        return found
+            return self._eraser.forget_task(entry_id)
+        return self._eraser.forget_entries([entry_id])
 
-    def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
-        """Runs a call that forgets; where Redis has a replica, waits for it. Raises NotReplicated.
+    def forget_scope(self, scope: str, /) -> int:
+        """Forgets all entries of a scope in this namespace, as `forget` does. Returns their number.
 
-        Behind Sentinel a replica is required: a master without one may have been replaced by it.
+        For "tenant:<name>" it also forgets that tenant's `past_work`. Entries that are added during
+        the call may stay.
+
+        Raises:
+            ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
+                but the cold store still has their rows. Call it again.
+            NotReplicated: As for `forget`.
         """
-        needs_replica = self._engine.address.kind == "sentinel"
-        try:
-            result, confirmed = self._engine.run(replicated(call, lambda one, ok: (one, ok)))
-        except NotReplicated:
-            result, confirmed = self._engine.run(call), not needs_replica
-        except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
-            result, confirmed = self._engine.run(call), True
-        if not confirmed:
-            raise NotReplicated(
-                f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so "
-                "a failover may bring it back. Check the replicas, and forget it again.",
-                ids=[entry_id],
-            )
-        return result
-
-    def _forget_outcome(self, entry_id: str) -> None:
-        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
-        if not self._has_tag(entry_id, TASK_EVENT_TAG):
-            return
-        try:
-            data = (self.get(entry_id)).data
-        except (NotFound, *STORE_ERRORS) as error:  # forgetting works without the store
-            if not is_error(error, "memory-entry-not-found", *STORE_ERRORS):
-                raise
-            return
-        task_id, version = str(data.get("task_id")), data.get("version")
-        if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
-            self._engine.run(forget_summary(task_id, version))
-
-    def _has_tag(self, entry_id: str, tag: str) -> bool:
-        """Whether an entry of any tier has a tag. It does not need the cold store."""
-        key = memory_keys.memory_known(keys.root(self._namespace, calls.SHARD))
-        state = self._engine.execute(calls.SHARD, "HGET", key, entry_id)
-        return tag.encode() in (state or b"").rpartition(b" ")[2].split(b",")
+        scope = self._scope(scope)
+        if scope.startswith("tenant:"):
+            for outcome in self._outcomes(scope.removeprefix("tenant:")):
+                self._engine.run(forget_summary(outcome.id, outcome.data["version"]))
+        self._expire()
+        return self._eraser.forget_scope(self._memory_namespace, scope)
 
     def supersede(
         self,
         entry_id: str,
         /,
-        content: str,
+        content: str | None = None,
         *,
         type: str | None = None,
         importance: float | None = None,
@@ -247,32 +229,37 @@ class MemoryAPI(WorkHistoryAPI):
         data: Mapping[str, Any] | None = None,
         ttl: float | timedelta | None = None,
     ) -> AddedEntry:
-        """Adds an entry and hides an older one from searches, in one step.
+        """Adds a new version of an entry and hides the old one from searches, in one step.
 
-        Type, importance, tags and scope are those of the old entry unless given; see `add`. The old
-        one stays hidden if it is added again, and `get` shows its `superseded_by`.
+        The arguments are those of `add`. What is not given is taken from the old entry, including
+        its data and the time when it expires; so is the author, unless the view has a `me`.
+
+        The old entry stays hidden while the new one exists, even if it is added again, and `get`
+        shows its `superseded_by`. When the new one expires, the old one is current again.
 
         Raises NotFound (memory-entry-not-found), and Conflict if another entry has superseded it.
         """
         old = self.get(entry_id)
         entry = new_entry(
-            content,
+            old.content if content is None else content,
             type=old.type if type is None else type,
             importance=old.importance if importance is None else importance,
             tags=old.tags if tags is None else tags,
             scope=old.scope if scope is None else self._scope(scope),
             namespace=old.namespace,
-            data=data,
-            author=self._agent,
+            data=old.data if data is None else data,
+            author=self._agent or old.author,
         )
         if entry.id == old.id:
             raise InvalidInput(
-                f"The entry {old.id} cannot supersede itself. Change more than case and white "
-                "space, or forget it and add it again.",
+                f"The entry {old.id} cannot supersede itself. Change its type, scope or data, or "
+                "more of its content than case and white space; or forget it and add it again.",
                 code="invalid-memory-entry",
                 field="content",
             )
-        added = self._store(entry, ttl, old.id)
+        # An entry without an expiry that becomes `working` gets the default of that type.
+        keep = ttl is None and (old.expires_ms is not None or entry.type == old.type)
+        added = self._store(calls.add(entry, ttl=ttl, supersedes=old.id, keep_expiry=keep))
         self._mover.update_row(old.id)
         return added
 
@@ -292,7 +279,7 @@ class MemoryAPI(WorkHistoryAPI):
 
         text: plain words, without operators; "" returns the entries that changed last.
         type: one or several. tags: an entry must have all. limit: 1 to 1,000.
-        scope: one, several, or "*" for all. Default: "global", and the view's team and agent.
+        scope: one, several, or "*" for all. Default: "global", and the view's team, agent, tenant.
         tiers: which of "hot", "warm" and "cold" are searched.
         count_use: whether the results count as used, which keeps them warm for longer.
 
@@ -430,26 +417,24 @@ class MemoryAPI(WorkHistoryAPI):
 
     def _count_by(self, wanted: str | None) -> dict[str, dict[str, int]]:
         """Counts the entries of one or all namespaces by namespace, scope, type and tier."""
-        with suppress(ReadOnly):
-            while self._engine.run(calls.expire()):
-                pass
+        self._expire()
         key = memory_keys.memory_counts(keys.root(self._namespace, calls.SHARD))
-        stored: dict[bytes, bytes] = {}
-        cursor = None
-        while cursor != 0:
-            reply = self._engine.execute(calls.SHARD, "HSCAN", key, cursor or 0, "COUNT", PAGE)
-            cursor = int(reply[0])
-            stored.update(zip(reply[1][::2], reply[1][1::2], strict=True))
+        stored = scan_pairs(self._engine, calls.SHARD, "HSCAN", key)
         totals = {name: Counter[str]() for name in ("namespace", "scope", "type", "tier")}
 
-        def read(group: bytes, count: bytes) -> tuple[dict[str, str], int]:
-            return dict(zip(totals, group.decode().split(" "), strict=True)), read_int(count, 0)
+        def read(group: str, count: bytes) -> tuple[dict[str, str], int]:
+            return dict(zip(totals, group.split(" "), strict=True)), read_int(count, 0)
 
         for group, count in read_each("memory counter", read, stored.items()):
             if wanted in (None, group["namespace"]):
                 for name, value in group.items():
                     totals[name][value] += count
         return {name: dict(sorted(counter.items())) for name, counter in totals.items()}
+
+    def _expire(self) -> None:
+        with suppress(ReadOnly):
+            while self._engine.run(calls.expire()):
+                pass
 
     def namespaces(self) -> dict[str, int]:
         """Returns the namespaces of the memory that have entries, and how many."""
@@ -459,26 +444,113 @@ class MemoryAPI(WorkHistoryAPI):
         """Returns the scopes of this namespace that have entries, and how many."""
         return (self._count_by(self._memory_namespace))["scope"]
 
+    def list(
+        self,
+        scope: str | Iterable[str] | None = None,
+        *,
+        type: str | Iterable[str] | None = None,
+        tags: Iterable[str] = (),
+        superseded: bool = False,
+        limit: int = 100,
+        cursor: str | None = None,
+    ) -> MemoryPage:
+        """Returns a page of the entries of all tiers, in the order of their ids. It counts no use.
+
+        An entry that exists from the first page to the last is on exactly one of them.
+
+        Args:
+            scope: As for `search`.
+            type: As for `search`.
+            tags: As for `search`.
+            superseded: Whether earlier versions are listed too.
+            limit: The size of the page, from 1 to 1,000.
+            cursor: The `next_cursor` of the page before.
+
+        Raises:
+            ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
+        """
+        types = tuple(check_choice("type", one, TYPES) for one in one_or_many(type))
+        where = replace(self._filter(tags, scope), types=types, with_hidden=superseded)
+        after = "" if cursor is None else validation.check_id(cursor)
+        whole("limit", limit, 1, LIMIT_MAX)
+        self._expire()
+        return listing.read_page(self._engine, self._cold, where, after, limit)
+
+    def export(
+        self, scope: str | Iterable[str] = "*", *, all_namespaces: bool = False
+    ) -> Iterator[str]:
+        """Yields a line of JSON for each entry and each earlier version, for `import_`.
+
+        A line ends with a newline, and has all fields of the entry except `tier` and `version`.
+
+        Args:
+            scope: One or several; all by default.
+            all_namespaces: Whether to export more than the namespace of this view.
+
+        Raises:
+            ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
+        """
+        namespace = None if all_namespaces else self._memory_namespace
+        where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
+        self._expire()
+        after: str | None = ""
+        while after is not None:
+            page = listing.read_page(self._engine, self._cold, where, after, EXPORT_PAGE)
+            for entry in page.entries:
+                yield json_lines.encode(entry)
+            after = page.next_cursor
+
+    def import_(self, lines: Iterable[str | bytes]) -> dict[str, int]:
+        """Stores the entries of an `export`, each in the namespace that its line names.
+
+        All lines are checked before the first is stored. Only `content` is required. Entries that
+        the memory has already are left as they are, so an import can be repeated.
+
+        Returns:
+            How many entries were `imported`, were `known` already, and have `expired`.
+
+        Raises:
+            InvalidInput: A line is not an entry (invalid-memory-entry); the message has its number.
+            Refused: There is no room for more (memory-full). The entries before it are stored.
+        """
+        counts = dict.fromkeys(("imported", "known", "expired"), 0)
+        stored_as: dict[str | None, str | None] = {}
+        for name, line in run_in_thread(lambda: json_lines.read(lines, self._memory_namespace)):
+            successor = stored_as.get(line.superseded_by, line.superseded_by)
+            entry = replace(line, superseded_by=successor)
+            result = self._store(calls.import_entry(entry))
+            if result == "cold":
+                try:
+                    self.get(entry.id)
+                except NotFound:  # its store was lost, and Redis has only its state
+                    result = self._store(calls.import_entry(entry, lost=True))
+            stored_as[name] = successor if result == "expired" else entry.id
+            skipped = "expired" if result == "expired" else "known"
+            counts["imported" if isinstance(result, AddedEntry) else skipped] += 1
+        return counts
+
     def close(self) -> None:
         """Frees the index. The client does this when it closes."""
         self._index.close()
         run_in_thread(self._cold.close)
 
+    def _own_scopes(self) -> dict[str, str]:
+        names = {"team": self._team, "agent": self._agent, "tenant": self._tenant}
+        return {kind: f"{kind}:{name}" for kind, name in names.items() if name and name != "*"}
+
     def _scope(self, scope: object) -> str:
-        if scope not in ("agent", "team"):
+        if scope not in ("agent", "team", "tenant"):
             return validation.check_scope(scope)
-        name = self._agent if scope == "agent" else self._team
-        if name is None:
+        if scope not in self._own_scopes():
             raise InvalidOption(
                 f"scope={scope!r} needs a name: give '{scope}:<name>', or call "
                 f"using({'me' if scope == 'agent' else scope}=...).",
                 option="scope",
             )
-        return f"{scope}:{name}"
+        return self._own_scopes()[str(scope)]
 
     def _filter(self, tags: object, scope: object) -> RowFilter:
-        own = [kind for kind, name in (("team", self._team), ("agent", self._agent)) if name]
-        scopes = one_or_many(scope) or (GLOBAL, *own)
+        scopes = one_or_many(scope) or (GLOBAL, *self._own_scopes())
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(map(self._scope, scopes)),

@@ -39,7 +39,7 @@ class MemoryRow:
 class RowFilter:
     """A row must have one of the types, one of the scopes and all tags; empty means any.
 
-    Hidden rows never pass.
+    Hidden rows pass only with `with_hidden`.
     """
 
     types: tuple[str, ...] = ()
@@ -48,6 +48,10 @@ class RowFilter:
     tags: tuple[str, ...] = ()
     min_importance: float = 0.0
     min_agreement: float | None = None
+    with_hidden: bool = False
+
+
+ALL_ROWS: Final = RowFilter(with_hidden=True)
 
 
 class MemoryStoreProtocol(Protocol):
@@ -88,7 +92,7 @@ class MemoryStoreProtocol(Protocol):
     def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
         """Replaces the vectors of the rows that exist. b"" marks a row that can have none."""
 
-    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
+    def page(self, after_id: str, limit: int, where: RowFilter = ALL_ROWS) -> list[MemoryRow]:
         """Rows in the order of their ids."""
 
     def close(self) -> None:

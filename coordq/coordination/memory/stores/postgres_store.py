@@ -21,6 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from coordq.base import clock
 from coordq.coordination.memory.stores.model import (
+    ALL_ROWS,
     COLUMNS,
     TOMBSTONE_US,
     MemoryRow,
@@ -181,8 +182,10 @@ class PostgresStore:
     def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
         self._run(lambda db: _set_vectors(db, embedder, vectors), writes=True)
 
-    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
-        return self._run(lambda db: _rows(db, "id > %s ORDER BY id LIMIT %s", after_id, limit))
+    def page(self, after_id: str, limit: int, where: RowFilter = ALL_ROWS) -> list[MemoryRow]:
+        condition, values = _condition(where)
+        following = f"{condition} AND id > %s ORDER BY id LIMIT %s"
+        return self._run(lambda db: _rows(db, following, *values, after_id, limit))
 
     def close(self) -> None:
         self._check_fork()
@@ -389,4 +392,5 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("tags @> %s", list(where.tags) or None),
     ]
     used = [part for part in parts if part[1] is not None]
-    return " AND ".join(["NOT hidden", *(text for text, _ in used)]), [value for _, value in used]
+    shown = "1 = 1" if where.with_hidden else "NOT hidden"
+    return " AND ".join([shown, *(text for text, _ in used)]), [value for _, value in used]

@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 from coordq.base import clock
 from coordq.coordination.memory.stores.model import (
+    ALL_ROWS,
     COLUMNS,
     TOMBSTONE_US,
     MemoryRow,
@@ -173,9 +174,11 @@ class SQLiteStore:
             for row_id, vector in vectors.items():
                 _set_vector(db, row_id, embedder, vector)
 
-    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
+    def page(self, after_id: str, limit: int, where: RowFilter = ALL_ROWS) -> list[MemoryRow]:
+        condition, values = _condition(where)
+        following = f"{condition} AND id > ? ORDER BY id LIMIT ?"
         with self._transaction() as db:
-            return list(_rows(db, "id > ? ORDER BY id LIMIT ?", after_id, limit).values())
+            return list(_rows(db, following, *values, after_id, limit).values())
 
     def close(self) -> None:
         with self._lock:
@@ -346,7 +349,8 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
     ]
     used = [part for part in parts if part[1] is not None]
-    return " AND ".join(["NOT hidden", *(text for text, _ in used)]), [value for _, value in used]
+    shown = "1 = 1" if where.with_hidden else "NOT hidden"
+    return " AND ".join([shown, *(text for text, _ in used)]), [value for _, value in used]
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.search.rows import read_stored
 from coordq.coordination.memory.search.steps import MemorySearch
 from coordq.coordination.memory.stores.choose_store import ENV_VAR, ChosenStore, choose_store
-from coordq.coordination.memory.stores.model import MemoryStoreProtocol
+from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, RowFilter
 from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
 from coordq.coordination.memory.tiers.calls import BATCH, IN_REDIS, TierStatus
@@ -121,7 +121,9 @@ class ColdTier:
                 self._announced_embedder = search.embedder
 
     async def get(self, entry_id: str) -> MemoryEntry:
-        """Returns an entry whose text is not in Redis. Raises NotFound (memory-entry-not-found)."""
+        """Returns an entry of any tier. Raises NotFound (memory-entry-not-found)."""
+        if found := await self._engine.run(calls.read([entry_id])):
+            return found[0].entry
         store, _ = await self.open()
         rows = {} if store is None else await self.blocking(store.get, [entry_id])
         entries = [stored.entry for stored in read_stored(list(rows.values()))]
@@ -130,21 +132,27 @@ class ColdTier:
             raise calls.not_found(entry_id)
         return valid[0]
 
-    async def forget(self, entry_id: str) -> None:
-        """Deletes the rows of a forgotten entry and of those that were merged with it.
+    async def page(self, after_id: str, limit: int, where: RowFilter) -> list[MemoryRow]:
+        """Returns the next rows of the store in the order of their ids; some may be out of date."""
+        store, _ = await self.open()
+        return [] if store is None else await self.blocking(store.page, after_id, limit, where)
 
-        Their tombstones have the same version. If the store fails, these hide the rows.
+    async def forget(self, since_us: int) -> None:
+        """Deletes the rows of the entries that were forgotten since a time.
+
+        If the store fails, their tombstones hide the rows.
         """
         try:
-            store, _ = await self.open()
-            if store is not None and (
-                version := await self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
-            ):
-                together = await self._tombstones(version, version)
-                await self.blocking(store.forget, {one.id: one.version for one in together})
-            await self.purge()
+            done = 0
+            while tombstones := await self._tombstones(since_us, "+inf", done):
+                store, _ = await self.open()
+                if store is not None:
+                    await self.blocking(store.forget, {one.id: one.version for one in tombstones})
+                done += BATCH
+            if done:
+                await self.purge()
         except STORE_ERRORS as error:
-            _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
+            _log.warning("memory entries are forgotten, but their rows go later: %s", error)
 
     async def purge(self) -> int:
         """Hands some old tombstones over from Redis to the store. Returns how many."""
@@ -160,8 +168,10 @@ class ColdTier:
             )
         )
 
-    async def _tombstones(self, lowest: Argument, highest: Argument) -> list[MemoryEntry]:
-        span = (lowest, highest, "WITHSCORES", "LIMIT", 0, BATCH)
+    async def _tombstones(
+        self, lowest: Argument, highest: Argument, skip: int = 0
+    ) -> list[MemoryEntry]:
+        span = (lowest, highest, "WITHSCORES", "LIMIT", skip, BATCH)
         reply = await self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
         return read_each(
             "memory tombstone",

@@ -26,10 +26,18 @@ EVENT_WORDING: Final = {
     "approved": "was approved",
     "rejected": "was rejected",
     "requeued": "was requeued",
+    "stale-outcome": "was ended by a worker that had lost its claim, and that outcome was refused",
+    "refined": "needed several attempts",
+    "partition-detected": "was cut off by a network partition",
+    "partition-healed": "is back after a network partition",
 }
 """The events that a rule can keep, and how an entry says it."""
 TASK_EVENT_TAG: Final = "task-event"
+FLEET_EVENT_TAG: Final = "fleet-event"
+FLEET_EVENTS: Final = ("partition-detected", "partition-healed")
 OWN_SCOPE: Final = "agent"
+UNKNOWN_TENANT: Final = "_unknown"
+"""In a fleet with tenants, that of a task whose record was gone when its event was read."""
 _PATTERN: Final = re.compile(r"[^\s\[\]]{1,200}")
 SNAPSHOT_NAMESPACE: Final = "plan-snapshots"
 """The part of the memory for snapshots of plans, so that they do not crowd other searches."""
@@ -37,7 +45,7 @@ SNAPSHOT_NAMESPACE: Final = "plan-snapshots"
 
 @dataclass(frozen=True, slots=True)
 class MemoryRule(JSONFields):
-    """Which events of tasks are kept, and as what; see `client.memory.set_rule`."""
+    """Which events are kept, and as what; see `client.memory.set_rule`."""
 
     name: str
     events: tuple[str, ...]

@@ -6,10 +6,14 @@ import json
 from dataclasses import replace
 from typing import Any, Final
 
+from coordq.base.ids import created_ms
 from coordq.base.tokenizer import STOP_WORDS, words
 from coordq.coordination.memory.model import MemoryEntry, new_entry
+from coordq.coordination.memory.records import trace_fields
 from coordq.coordination.memory.work_history.model import (
     EVENT_WORDING,
+    FLEET_EVENT_TAG,
+    FLEET_EVENTS,
     OWN_SCOPE,
     TASK_EVENT_TAG,
     MemoryRule,
@@ -49,11 +53,13 @@ def event_data(task_id: str, name: str, kind: str, agent: str, **more: Any) -> d
 def ended_entry(
     task_id: str, name: str, kind: str, agent: str, text: str, **more: Any
 ) -> MemoryEntry:
-    """Returns an entry that is not stored, with its task's id. more: queue, version and at_ms."""
+    """Returns an entry that is not stored, with its task's id. more: tenant, and its data."""
+    tenant = more.pop("tenant")
     return MemoryEntry(
         task_id,
         text,
         tags=(TASK_EVENT_TAG, kind),
+        scope=f"tenant:{tenant}" if tenant else "global",
         data=event_data(task_id, name, kind, agent, **more),
         author=agent or None,
         tier="cold",
@@ -62,25 +68,65 @@ def ended_entry(
 
 
 def event_entry(
-    rule: MemoryRule, event: Event, agent: str, task: Task | None
+    rule: MemoryRule, event: Event, agent: str, task: Task | None, tenant: str
 ) -> MemoryEntry | None:
     """Returns the entry of an event; None if it is for its agent only, and that is unknown.
 
-    task: its record as it is now, if that still exists.
+    task: its record, see `as_of`.
     """
+    more: dict[str, Any] = {"at_ms": event.ms, "detail": storable(event.detail)}
+    if event.kind in FLEET_EVENTS:
+        text = storable(f"Zone {event.subject} {EVENT_WORDING[event.kind]}: {event.detail}")
+        data = {"event": event.kind, "zone": event.subject, **more}
+        return _entry(rule, "", "", text, data=data, tags=(FLEET_EVENT_TAG, event.kind))
+    more |= {"queue": event.queue, "version": event.version}
+    text = describe(event.name, event.kind, task, payloads=rule.payloads)
+    data = event_data(event.subject, event.name, event.kind, agent, **more)
+    return _entry(rule, agent, tenant, text, data=data, tags=(TASK_EVENT_TAG, event.kind))
+
+
+def attempt_of(event: Event, agent: str, task: Task | None) -> dict[str, Any]:
+    """Returns the iteration of a refinement trace for an event that ends an attempt."""
+    text = describe(event.name, event.kind, task, payloads=False)
+    return {"event": event.kind, "agent": agent or None, "at_ms": event.ms, "summary": text}
+
+
+def trace_entry(
+    rule: MemoryRule, event: Event, attempts: list[dict[str, Any]], task: Task | None, tenant: str
+) -> MemoryEntry | None:
+    """Returns the refinement trace of a task that has ended; None if it had only one attempt."""
+    count = max(len(attempts), task.attempt + task.crashes if task else 0)
+    if count <= 1:
+        return None
+    outcome = describe(event.name, event.kind, task, payloads=rule.payloads)
+    success, duration_ms = event.kind == "succeeded", max(0, event.ms - created_ms(event.subject))
+    text, data = trace_fields(event.subject, count, outcome, success, duration_ms)
+    data |= {"iterations": attempts, "task": event.name, "queue": event.queue}
+    agent = attempts[-1]["agent"] or ""
+    return _entry(rule, agent, tenant, text, data=data, tags=["refined"], type="refinement_trace")
+
+
+def as_of(event: Event, task: Task | None) -> Task | None:
+    """Returns the record of a task without an error or result that is of a later run."""
+    if task and task.version > event.version + _VERSIONS_UNTIL_NEXT_OUTCOME:
+        return replace(task, error=None, result=None)
+    return task
+
+
+def _entry(
+    rule: MemoryRule, agent: str, tenant: str, text: str, **fields: Any
+) -> MemoryEntry | None:
     if rule.scope == OWN_SCOPE and not agent:
         return None
-    if task and task.version > event.version + _VERSIONS_UNTIL_NEXT_OUTCOME:
-        task = replace(task, error=None, result=None)  # these are of a later run
-    more = {"queue": event.queue, "version": event.version, "at_ms": event.ms}
+    scope = f"agent:{agent}" if rule.scope == OWN_SCOPE else rule.scope
     return new_entry(
-        describe(event.name, event.kind, task, payloads=rule.payloads),
+        text,
         importance=rule.importance,
-        tags=(*rule.tags, TASK_EVENT_TAG, event.kind),
-        scope=f"agent:{agent}" if rule.scope == OWN_SCOPE else rule.scope,
+        tags=(*rule.tags, *fields.pop("tags")),
+        scope=f"tenant:{tenant}" if tenant else scope,
         namespace=rule.namespace,
-        data=event_data(event.subject, event.name, event.kind, agent, **more),
         author=agent or None,
+        **fields,
     )
 
 
@@ -94,7 +140,7 @@ def merge_past_work(
         return len(wanted.intersection(words(f"{entry.content} {entry.author or ''}")))
 
     by_event = {
-        f"{entry.data.get('task_id', entry.id)} {entry.data.get('version')}": entry
-        for entry in (*(one for one in ended if not wanted or shared(one)), *kept)
+        f"{one.data.get('task_id', one.id)} {one.data.get('version')} {one.data.get('event')}": one
+        for one in (*(entry for entry in ended if not wanted or shared(entry)), *kept)
     }
     return sorted(by_event.values(), key=lambda entry: (-shared(entry), -entry.created_us))

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base.file_reader import read_lines
 from coordq.base.json_fields import plain, read_json
-from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id
+from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id, check_scope
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.shared_options import given_options, read_input
+from coordq.interfaces.cli.shared_options import (
+    confirm,
+    given_options,
+    limit_option,
+    read_input,
+    yes_option,
+)
 from coordq.interfaces.cli.views import memory as views
-from coordq.interfaces.cli.views.table import print_json, print_text
+from coordq.interfaces.cli.views.table import print_json, print_json_line, print_text
 
 if TYPE_CHECKING:
     from coordq.coordination.memory._sync.api import MemoryAPI
@@ -31,6 +38,10 @@ _namespace_option = option(
     "--memory-namespace NAME", "A separate part of the memory.", default="default"
 )
 
+_scopes_option = option(
+    "--scope SCOPE", "Only entries of this scope. Default: all.", multiple=True, default=("*",)
+)
+
 
 @memory_command.command("add")
 @click.argument("content")
@@ -39,7 +50,7 @@ _namespace_option = option(
 @option("--ttl", "Time until it is gone. Default: 1h for working, else never.", type=DURATION)
 @option("--importance", "From 0 to 1. Default: 0.5.", type=float)
 @option("--tag -t TAG", multiple=True)
-@option("--scope SCOPE", "global, team:NAME or agent:NAME. Default: global.")
+@option("--scope SCOPE", "global, team:NAME, agent:NAME or tenant:NAME. Default: global.")
 @option("--me NAME", "The author.")
 @_namespace_option
 def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
@@ -97,13 +108,67 @@ def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
         views.print_entry(entry, explanation.reason)
 
 
-@memory_command.command("forget")
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
-def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
-    """Remove entries from all tiers. Exits with 3 if one of them does not exist.
+@memory_command.command("list")
+@option("--type", "Only entries of this type.", choices=TYPES, multiple=True)
+@option("--tag -t TAG", "Only entries with this tag.", multiple=True)
+@_scopes_option
+@option("--superseded", "Also list earlier versions.", is_flag=True)
+@limit_option(1000)
+@option("--cursor ID", "Where the page before has ended.")
+@_namespace_option
+def memory_list(cli: GlobalOptions, **options: Any) -> None:
+    """List a page of the entries of all tiers, in the order of their ids."""
+    memory, arguments = _prepare(cli, options)
+    page = memory.list(**arguments)
+    if cli.json:
+        print_json(page)
+        return
+    cli.print_table(page.entries, views.COLUMNS, empty="There are no such entries.")
+    if page.next_cursor:
+        print_text(f"There are more: repeat with --cursor {page.next_cursor}", err=True)
 
-    An ID may also be that of a task, as `client.memory.past_work` returns it.
+
+@memory_command.command("export")
+@_scopes_option
+@option("--memory-namespace NAME", "Only this part of the memory. Default: all.")
+def memory_export(cli: GlobalOptions, *, scope: tuple[str, ...], **options: Any) -> None:
+    """Print all entries and their earlier versions as JSON lines."""
+    memory, _ = _prepare(cli, options)
+    for line in memory.export(scope, all_namespaces=options["memory_namespace"] is None):
+        print_json_line(read_json(line))
+
+
+@memory_command.command("import")
+@click.argument("file", type=click.File("rb"))
+def memory_import(cli: GlobalOptions, *, file: IO[bytes]) -> None:
+    """Store the entries of an export. Known entries stay as they are.
+
+    If FILE is -, it is read from stdin.
     """
+    counts = cli.client.memory.import_(read_lines(file))
+    cli.print(counts, ", ".join(f"{count:,} {name}" for name, count in counts.items()))
+
+
+@memory_command.command("forget")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@option("--scope SCOPE", "Remove all entries of this scope, such as agent:NAME.")
+@_namespace_option
+@yes_option
+def memory_forget(
+    cli: GlobalOptions, *, ids: tuple[str, ...], scope: str | None, memory_namespace: str, yes: bool
+) -> None:
+    """Remove entries and their earlier versions from all tiers.
+
+    It exits with 3 if an ID does not exist. An ID may also be that of a task, as
+    `client.memory.past_work` returns it.
+    """
+    if bool(ids) == (scope is not None):
+        raise click.UsageError("Give either ids or --scope.")
+    if scope is not None:
+        confirm(f"Forget all entries of the scope {check_scope(scope)}?", yes=yes)
+        count = cli.client.memory.using(memory_namespace).forget_scope(scope)
+        cli.print({"scope": scope, "count": count}, f"entries forgotten in {scope}: {count:,}")
+        return
     checked = list(dict.fromkeys(map(check_forgettable_id, ids)))
     forgotten = [one for one in checked if cli.client.memory.forget(one)]
     cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))

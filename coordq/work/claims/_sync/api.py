@@ -74,8 +74,8 @@ class ClaimedTask(APIBase):
 
     @property
     def memory(self) -> MemoryAPI:
-        """`client.memory` with `me` as author. Searches include the scope of that agent."""
-        return self._client.memory.using(me=self.me)
+        """`client.memory` with `me` as author, and for the tenant of this task; see its `using`."""
+        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant or None)
 
     def beat(self, lease: float | timedelta | None = None) -> None:
         """Renews the lease. lease: seconds from now, this time only; by default as claimed."""

@@ -94,7 +94,7 @@ class TierMover:
             known = [(entry_id.encode(), state)] if state else []
             entries = read_each("memory entry", tier_calls.without_text, known)
             lasting = [one for one in entries if one.tier != "hot"]
-            cold.blocking(_copy, store, self._with_texts(store, lasting))
+            self._copy(store, self._with_texts(store, lasting))
         except CoordqError as error:
             _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
 
@@ -167,9 +167,29 @@ class TierMover:
             amount, found = self._engine.run(calls.read_page(ids))
             del ids[:amount]
             found = [one for one in found if one.entry.version == judged[one.entry.id].version]
-            copied, forgotten = self._cold.blocking(_copy, store, found)
+            copied, forgotten = self._copy(store, found)
             self._move(identity, "archive", [judged[one] for one in copied])
             self._move(identity, "drop", [judged[one] for one in forgotten])
+
+    def _copy(
+        self, store: MemoryStoreProtocol, found: Sequence[StoredEntry]
+    ) -> tuple[list[str], list[str]]:
+        """Writes rows, see `_put`. A row does not name a successor that expires.
+
+        Then Redis alone hides the entry, and it is found again without a change to the store.
+        """
+        ids = [one.entry.superseded_by for one in found if one.entry.superseded_by]
+        states = self._cold.command("HMGET", memory_keys.memory_known, *ids) if ids else []
+        known = [(one.encode(), state) for one, state in zip(ids, states, strict=True) if state]
+        successors = read_each("memory entry", tier_calls.without_text, known)
+        lasting = {one.id for one in successors if one.tier != "hot"}
+        copies = [
+            one
+            if one.entry.superseded_by in lasting
+            else replace(one, entry=replace(one.entry, superseded_by=None))
+            for one in found
+        ]
+        return self._cold.blocking(_put, store, copies)
 
     def _move(self, identity: str, action: Action, entries: list[MemoryEntry]) -> int:
         changed = 0
@@ -196,7 +216,7 @@ class TierMover:
             warm += [(one.entry, _size(one)) for one in found]
             staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
             if store is not None:
-                cold.blocking(_copy, store, found)
+                self._copy(store, found)
             for one in found:
                 if one.entry.id not in staying:
                     self.counts["promote"] += self._engine.run(tier_calls.promote(cold.epoch, one))
@@ -251,7 +271,7 @@ def _size(stored: StoredEntry) -> int:
     return len(calls.encode_body(stored.entry).encode()) + len(stored.vector)
 
 
-def _copy(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
+def _put(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
     """Returns the ids that the store has now, and those that it refused as forgotten."""
     rows = read_each("memory entry", _cold_row, ((one.entry.id, one) for one in found))
     store.put(rows)

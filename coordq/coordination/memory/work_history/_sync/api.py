@@ -19,6 +19,7 @@ from coordq.coordination.memory.model import AddedEntry, MemoryEntry
 from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history.model import (
+    FLEET_EVENT_TAG,
     SNAPSHOT_NAMESPACE,
     TASK_EVENT_TAG,
     Assignment,
@@ -64,6 +65,7 @@ class WorkHistoryAPI(APIBase):
     """The base class of `client.memory`, with the methods about running and past work."""
 
     _memory_namespace: str
+    _tenant: str | None
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
@@ -74,13 +76,14 @@ class WorkHistoryAPI(APIBase):
         return cast("MemoryAPI", self)
 
     def assignments(self, agent: str = "", *, limit: int = 100) -> list[Assignment]:
-        """Returns the running tasks, each with its agent, progress and blockers.
+        """Returns the running tasks of the view's tenant, with agent, progress and blockers.
 
         agent: only those of this one. limit: 1 to 10,000.
         """
         whole("limit", limit, 1, RUNNING_MAX)
         name = "" if agent == "" else check_name("agent", agent)
-        tasks = self._running(RUNNING_MAX if name else limit)
+        tasks = self._running(limit if self._tenant == "*" and not name else RUNNING_MAX)
+        tasks = [task for task in tasks if self._tenant in {"*", task.spec.tenant or None}]
         update_directory(self._engine, self._directory)
         resolver = AgentResolver(self._directory)
         agents = {task.id: resolver.agent_of(task.worker or "", task.name) for task in tasks}
@@ -129,12 +132,19 @@ class WorkHistoryAPI(APIBase):
         tasks while their records exist; and the last success and failure of each agent at each task
         name, which the leader keeps like `track_records`. The last two have the task's id.
         `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
+
+        It shows only the tasks of the view's tenant, or else those without one; see `using`.
         """
-        kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
-        ended = self._ended_tasks()
-        ended = task_summaries.without_forgotten(self._engine, ended)
-        summaries = task_summaries.read_summaries(self._engine)
-        return merge_past_work(text, kept, summaries + ended)[:limit]
+        scope = self._tenant and ("*" if self._tenant == "*" else "tenant")
+        kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], 0, scope, limit)
+        return merge_past_work(text, kept, self._outcomes(self._tenant))[:limit]
+
+    def _outcomes(self, tenant: str | None) -> list[MemoryEntry]:
+        """Returns the part of a tenant's past work that is not stored as entries."""
+        ended = task_summaries.without_forgotten(self._engine, self._ended_tasks())
+        found = task_summaries.read_summaries(self._engine) + ended
+        scope = f"tenant:{tenant}" if tenant else validation.GLOBAL
+        return [one for one in found if tenant == "*" or one.scope == scope]
 
     def _ended_tasks(self) -> list[MemoryEntry]:
         """Describes the latest ended tasks whose records exist, like the entries of rules."""
@@ -147,6 +157,7 @@ class WorkHistoryAPI(APIBase):
                     agent = resolver.agent_of(task.worker or "", task.name)
                     more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
                     text = describe(task.name, state.value, task, payloads=True)
+                    more["tenant"] = task.spec.tenant
                     found.append(ended_entry(task.id, task.name, state.value, agent, text, **more))
         return found
 
@@ -195,7 +206,7 @@ class WorkHistoryAPI(APIBase):
     def solutions(self, blocker: str, *, limit: int = 3) -> list[MemoryEntry]:
         """Returns up to `limit` (1 to 50) entries that may help against a blocker, best first.
 
-        It leaves out `working` entries, the events of tasks and the traces of failed attempts.
+        It leaves out `working` entries, the events of rules and the traces of failed attempts.
         """
         validation.check_text("blocker", blocker)
         whole("limit", limit, 1, _CANDIDATES)
@@ -206,7 +217,8 @@ class WorkHistoryAPI(APIBase):
             helpful |= {
                 entry.id: entry
                 for entry in found
-                if TASK_EVENT_TAG not in entry.tags and entry.data.get("success") is not False
+                if not {TASK_EVENT_TAG, FLEET_EVENT_TAG} & set(entry.tags)
+                and entry.data.get("success") is not False
             }
             if len(helpful) >= limit or len(found) < _CANDIDATES:
                 break
@@ -240,21 +252,24 @@ class WorkHistoryAPI(APIBase):
         scope: str = "global",
         payloads: bool = False,
     ) -> MemoryRule:
-        """Sets a rule by which the leader keeps new events of tasks as episodic entries.
+        """Sets a rule by which the leader keeps new events as episodic entries.
 
         Each event is kept once, by the first rule in the order of names that matches. Its entry has
-        the tags `task-event` and the event's kind. A rule of the same name is replaced.
+        the tags `task-event` or `fleet-event`, and the event's kind. A rule of the same name is
+        replaced.
 
         Args:
             name: the name of the rule.
             events: any of running, succeeded, failed, retrying, cancelled, skipped, released,
-                crashed, lease-expired, approved, rejected and requeued.
+                crashed, lease-expired, approved, rejected, requeued, stale-outcome,
+                partition-detected and partition-healed. With refined, a task that has ended after
+                several attempts gets a `refinement_trace`.
             task: the name of the tasks, in which * stands for any text.
             queue: the name of their queue, likewise.
             importance: as for `add`.
             tags: as for `add`.
             scope: as for `add`; "agent" is the one that ran the task; events without one are
-                skipped.
+                skipped. The entries of a tenant's tasks always get the scope of that tenant.
             payloads: also keeps the first 500 characters of arguments and result, which may be
                 secret.
 

@@ -9,33 +9,46 @@ from __future__ import annotations
 
 import logging
 import re
-from collections import Counter
+from collections import Counter, OrderedDict
+from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.coordination.memory.model import MemoryEntry
-from coordq.coordination.memory.work_history._sync.task_summaries import summarize
+from coordq.coordination.memory.work_history._sync.task_summaries import OUTCOMES, summarize
+from coordq.coordination.memory.work_history.model import FLEET_EVENTS, UNKNOWN_TENANT, MemoryRule
 from coordq.coordination.memory.work_history.recorder_settings import (
     RecorderSettings,
     get_settings,
     record,
 )
-from coordq.coordination.memory.work_history.task_entries import event_entry
+from coordq.coordination.memory.work_history.task_entries import (
+    as_of,
+    attempt_of,
+    event_entry,
+    trace_entry,
+)
 from coordq.engine import keys
 from coordq.engine.call import PAGE
 from coordq.engine.sync_engine import Engine
-from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.errors import InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
+from coordq.work.tasks.model import Task
 
 STREAM_PAGE: Final = 200
 ENTRIES_PER_CALL: Final = 16
 """A call ends with the stream entry that reaches this; one has up to 64 events."""
 STREAM_MAX: Final = 8192
 """As in lua/lib/event.lua."""
+ATTEMPTS_MAX: Final = 20
+"""A refinement trace lists the last so many attempts."""
+RETRIED_MAX: Final = 10_000
+"""For so many unfinished tasks the attempts are kept."""
+_ATTEMPT_ENDS: Final = frozenset({*OUTCOMES, "retrying", "crashed", "lease-expired"})
 _POSITION: Final = re.compile(rb"\d{1,15}-\d{1,15}")
 
 _log = logging.getLogger("coordq.supervisor")
@@ -57,6 +70,8 @@ class EventRecorder:
         self._shard, self._epoch = shard, epoch
         self._directory, self._counts = directory, counts
         self._runs = OpenRuns()
+        self._attempts: OrderedDict[str, dict[int, dict[str, Any]]] = OrderedDict()
+        """For refinement traces, by task and version. A task's record has only its last error."""
         self._cursor: bytes | None = None
         """None: unknown, at the start and after an error."""
 
@@ -83,12 +98,16 @@ class EventRecorder:
         """Returns the stored cursor, and learns from the events before it who runs what."""
         settings = self._engine.run(get_settings())
         cursor, start = settings.cursors.get(b"%d" % self._shard, b""), b"-"
+        update_directory(self._engine, self._directory)
+        agents = AgentResolver(self._directory)
         while _POSITION.fullmatch(cursor) and (
             page := self._command("XRANGE", start, cursor, "COUNT", PAGE)
         ):
             for entry in page:
                 for event in read_entry(self._shard, entry):
-                    self._runs.worker_of(event)
+                    worker = self._runs.worker_of(event)
+                    if event.kind in _ATTEMPT_ENDS and _rule_for("refined", event, settings):
+                        self._add_attempt(event, agents.agent_of(worker, event.name), None)
             start = b"(" + page[-1][0]
         return cursor
 
@@ -97,17 +116,20 @@ class EventRecorder:
         settings = self._engine.run(get_settings())
         update_directory(self._engine, self._directory)
         agents = AgentResolver(self._directory)
+        tenants = keys.tenants(keys.root(self._engine.namespace, self._shard))
+        has_tenants = self._engine.execute(self._shard, "EXISTS", tenants)
+        unknown_tenant = UNKNOWN_TENANT if has_tenants else ""
         events: list[tuple[Event, str]] = []
         entries: list[MemoryEntry] = []
         for stream_entry in page:
             for event in read_entry(self._shard, stream_entry):
                 agent = agents.agent_of(self._runs.worker_of(event), event.name)
                 events.append((event, agent))
-                entries += _entries_of(self._engine, event, agent, settings)
+                entries += self._entries_of(event, agent, settings, unknown_tenant)
             if len(entries) >= ENTRIES_PER_CALL or stream_entry is page[-1]:
                 span = cursor, stream_entry[0]
                 runs = count_runs(events)
-                ended = summarize(self._engine, self._shard, events)
+                ended = summarize(self._engine, self._shard, events, unknown_tenant)
                 call = record(self._epoch, self._shard, span, runs, entries, summaries=ended)
                 if not self._engine.run(call):
                     return None
@@ -115,23 +137,45 @@ class EventRecorder:
                 cursor, events, entries = stream_entry[0], [], []
         return cursor
 
+    def _entries_of(
+        self, event: Event, agent: str, settings: RecorderSettings, unknown_tenant: str
+    ) -> list[MemoryEntry]:
+        """Returns what the rules make of an event: its entry, and the trace of a task's end."""
+        rule = _rule_for(event.kind, event, settings)
+        tracing = _rule_for("refined", event, settings) if event.kind in _ATTEMPT_ENDS else None
+        if not rule and not tracing:
+            return []
+        task, found = None, []
+        if event.kind not in FLEET_EVENTS:
+            with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
+                task = as_of(event, (self._engine.run(get_task(event.subject))).task)
+        tenant = task.spec.tenant if task else unknown_tenant
+        try:
+            if rule:
+                found.append(event_entry(rule, event, agent, task, tenant))
+            if tracing and (attempts := self._add_attempt(event, agent, task)):
+                found.append(trace_entry(tracing, event, attempts, task, tenant))
+        except READ_ERRORS as error:
+            log_unreadable("event", event.at, error)
+        return [entry for entry in found if entry]
 
-def _entries_of(
-    engine: Engine, event: Event, agent: str, settings: RecorderSettings
-) -> list[MemoryEntry]:
-    """Returns the entry that the first matching rule makes of an event, if any."""
+    def _add_attempt(self, event: Event, agent: str, task: Task | None) -> list[dict[str, Any]]:
+        """Notes how an attempt has ended. If the task has ended too, returns all its attempts."""
+        attempts = self._attempts.setdefault(event.subject, {})
+        attempts.setdefault(event.version, attempt_of(event, agent, task))  # it may be read again
+        if len(attempts) > ATTEMPTS_MAX:
+            del attempts[min(attempts)]
+        if event.kind in OUTCOMES:
+            ended = self._attempts.pop(event.subject)
+            return [ended[version] for version in sorted(ended) if version <= event.version]
+        if len(self._attempts) > RETRIED_MAX:
+            self._attempts.popitem(last=False)
+        return []
+
+
+def _rule_for(kind: str, event: Event, settings: RecorderSettings) -> MemoryRule | None:
+    """Returns the first rule that keeps an event as this kind."""
     for since_ms, rule in settings.rules:
-        if rule.matches(event.kind, task=event.name, queue=event.queue) and event.ms >= since_ms:
-            break
-    else:
-        return []
-    try:
-        task = (engine.run(get_task(event.subject))).task
-    except (TaskNotFound, UnrecognizedData):
-        task = None
-    try:
-        entry = event_entry(rule, event, agent, task)
-    except READ_ERRORS as error:
-        log_unreadable("event", event.at, error)
-        return []
-    return [entry] if entry else []
+        if rule.matches(kind, task=event.name, queue=event.queue) and event.ms >= since_ms:
+            return rule
+    return None

@@ -1,5 +1,5 @@
 # Generated from ../task_summaries.py by scripts/generate_sync_client.py: do not edit.
-"""Keeps the last success and the last failure of each agent at each task name.
+"""Keeps the last success and the last failure of each agent at each task name, by tenant.
 
 They need no rule and outlive the tasks' records. They are not stored as entries, so searches do not
 see them, and their number depends on the names in use, not on how many tasks run.
@@ -17,6 +17,7 @@ from coordq.base.untrusted_data import check_shape, read_each, read_ms
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.work_history.task_entries import describe, ended_entry
 from coordq.engine import agent_keys, keys
+from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
 from coordq.errors import TaskNotFound, UnrecognizedData
@@ -25,41 +26,46 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event
 from coordq.work.tasks.model import Task, read_task
 
-SCAN_PAGE: Final = 500
 OUTCOMES: Final = ("succeeded", "failed")
 
 
-def summarize(engine: Engine, shard: int, events: Iterable[tuple[Event, str]]) -> list[str]:
-    """Returns the summaries for work_history/record. Events come with their agent, oldest first."""
-    latest = {
-        f"{agent or '-'} {event.name} {event.kind}": event
+def summarize(
+    engine: Engine, shard: int, events: Iterable[tuple[Event, str]], unknown_tenant: str
+) -> list[str]:
+    """Returns the summaries for work_history/record. Events come with their agent, oldest first.
+
+    unknown_tenant: that of a task without a record; "" if the shard has no tenants.
+    """
+    ended = [
+        (event, agent)
         for event, agent in events
         if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
-    }
+    ]
+    if not unknown_tenant:  # then few records are needed
+        ended = list({(by, one.name, one.kind): (one, by) for one, by in ended}.values())
     root = keys.root(engine.namespace, shard)
-    failed: dict[tuple[str, int], Task] = {}
-    for page in chunks([one.subject for one in latest.values() if one.kind == "failed"]):
+    tasks: dict[str, Task] = {}
+    for page in chunks([one.subject for one, _ in ended if unknown_tenant or one.kind == "failed"]):
         records = engine.execute(shard, "MGET", *(keys.task(root, one) for one in page))
         for task_id, record in zip(page, records, strict=True):
             with suppress(UnrecognizedData):
                 if record:
-                    task = read_task(task_id, record)
-                    failed[task_id, task.version] = task
-    lines = []
-    for field, one in latest.items():
-        text = describe(one.name, one.kind, failed.get((one.subject, one.version)), payloads=False)
-        lines.append(f"{field} {one.ms} {json.dumps([one.subject, one.queue, text, one.version])}")
-    return lines
+                    tasks[task_id] = read_task(task_id, record)
+    lines = {}
+    for one, agent in ended:
+        task = tasks.get(one.subject)
+        tenant = task.spec.tenant if task else unknown_tenant
+        field = f"{agent or '-'} {one.name} {one.kind}" + (f"@{tenant}" if tenant else "")
+        unchanged = task if task and task.version == one.version else None
+        text = describe(one.name, one.kind, unchanged, payloads=False)
+        lines[field] = f"{field} {one.ms} {json.dumps([one.subject, one.queue, text, one.version])}"
+    return list(lines.values())
 
 
 def read_summaries(engine: Engine) -> list[MemoryEntry]:
     """Returns all summaries as entries. Damaged ones are logged and left out."""
     key = agent_keys.task_summaries(keys.root(engine.namespace, 0))
-    stored: dict[bytes, bytes] = {}
-    cursor = None
-    while cursor != b"0":
-        cursor, flat = engine.execute(0, "HSCAN", key, cursor or 0, "COUNT", SCAN_PAGE)
-        stored.update(zip(flat[::2], flat[1::2], strict=True))
+    stored = scan_pairs(engine, 0, "HSCAN", key)
     return read_each("task summary", _read_summary, stored.items())
 
 
@@ -83,9 +89,11 @@ def without_forgotten(engine: Engine, ended: list[MemoryEntry]) -> list[MemoryEn
     return kept
 
 
-def _read_summary(field: bytes, value: bytes) -> MemoryEntry:
-    (agent, name, kind), (ms, rest) = field.decode().split(" "), value.split(b" ", 1)
+def _read_summary(field: str, value: bytes) -> MemoryEntry:
+    (agent, name, outcome), (ms, rest) = field.split(" "), value.split(b" ", 1)
+    kind, _, tenant = outcome.partition("@")
     *texts, version = read_json(rest)
     task_id, queue, text = check_shape(texts, [str])
     more = {"queue": queue, "version": check_shape(version, int), "at_ms": read_ms(ms)}
-    return ended_entry(task_id, name, kind, "" if agent == "-" else agent, text, **more)
+    agent = "" if agent == "-" else agent
+    return ended_entry(task_id, name, kind, agent, text, tenant=tenant, **more)

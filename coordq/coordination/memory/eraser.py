@@ -1,0 +1,109 @@
+"""Forgets entries in Redis and in the cold store, and waits until a replica knows it."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from coordq.coordination.memory import calls
+from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.memory.stores.model import RowFilter
+from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
+from coordq.coordination.memory.work_history import task_summaries
+from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
+from coordq.coordination.memory.work_history.recorder_settings import forget_summary
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.engine.replication import replicated
+from coordq.engine.scan import scan_pairs
+from coordq.errors import (
+    InvalidOption,
+    NotFound,
+    NotReplicated,
+    RedisAccessDenied,
+    RedisFull,
+    is_error,
+)
+
+T = TypeVar("T")
+
+
+class MemoryEraser:
+    """Carries out `client.memory.forget` and `forget_scope`, and raises their errors."""
+
+    def __init__(self, engine: AsyncEngine, cold: ColdTier) -> None:
+        self._engine, self._cold = engine, cold
+
+    async def forget_task(self, task_id: str) -> bool:
+        """Removes the outcome of a task from past work. Returns whether it was there."""
+        ended = await task_summaries.ended_version(self._engine, task_id)
+        return await self._forget_confirmed(task_id, forget_summary(task_id, ended))
+
+    async def forget_entries(self, ids: Sequence[str]) -> bool:
+        """Forgets one or more entries with their earlier versions. Returns whether any existed."""
+        replies = []
+        for entry_id in ids:
+            await self._forget_outcome(entry_id)
+            call = calls.forget(entry_id)
+            while (reply := await self._engine.run(call))[0] < 0:
+                pass
+            replies.append(reply)
+        await self._cold.forget(replies[0][1])
+        await self._forget_confirmed(ids[-1], call)  # a repeat; its wait covers all that is before
+        return any(found for found, _ in replies)
+
+    async def forget_scope(self, namespace: str, scope: str) -> int:
+        """Forgets the entries that Redis knows, and then the rows that are left in the store."""
+        key = memory_keys.memory_known(keys.root(self._engine.namespace, calls.SHARD))
+        states = await scan_pairs(self._engine, calls.SHARD, "HSCAN", key)
+        owner = [namespace.encode(), scope.encode()]
+        ids = [one for one, state in states.items() if state.split(b" ")[9:11] == owner]
+        if ids:
+            await self.forget_entries(ids)
+        where, after = RowFilter(namespace=namespace, scopes=(scope,), with_hidden=True), ""
+        while rows := await self._cold.page(after, calls.PAGE, where):
+            await self.forget_entries([row.id for row in rows])
+            ids, after = ids + [row.id for row in rows], rows[-1].id
+        return len(set(ids))
+
+    async def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
+        """Runs a call that forgets; where Redis has a replica, waits for it. Raises NotReplicated.
+
+        Behind Sentinel a replica is required: a master without one may have been replaced by it.
+        """
+        needs_replica = self._engine.address.kind == "sentinel"
+        try:
+            result, confirmed = await self._engine.run(replicated(call, lambda one, ok: (one, ok)))
+        except NotReplicated:
+            result, confirmed = await self._engine.run(call), not needs_replica
+        except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
+            result, confirmed = await self._engine.run(call), True
+        if not confirmed:
+            raise NotReplicated(
+                f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so "
+                "a failover may bring it back. Check the replicas, and forget it again.",
+                ids=[entry_id],
+            )
+        return result
+
+    async def _forget_outcome(self, entry_id: str) -> None:
+        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
+        if not await self._has_tag(entry_id, TASK_EVENT_TAG):
+            return
+        try:
+            data = (await self._cold.get(entry_id)).data
+        except (NotFound, *STORE_ERRORS) as error:  # forgetting works without the store
+            if not is_error(error, "memory-entry-not-found", *STORE_ERRORS):
+                raise
+            return
+        task_id, version = str(data.get("task_id")), data.get("version")
+        if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
+            await self._engine.run(forget_summary(task_id, version))
+
+    async def _has_tag(self, entry_id: str, tag: str) -> bool:
+        """Whether an entry of any tier has a tag. It does not need the cold store."""
+        state = await self._cold.command("HGET", memory_keys.memory_known, entry_id)
+        return tag.encode() in (state or b"").rpartition(b" ")[2].split(b",")

@@ -1,0 +1,69 @@
+"""The lines of JSON that `client.memory.export` writes and `import_` reads."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import replace
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, Final
+
+from coordq.base.file_reader import unknown_key
+from coordq.base.json_fields import read_json
+from coordq.base.number_validation import whole
+from coordq.base.untrusted_data import TIME_MAX_MS
+from coordq.coordination.memory.model import MemoryEntry, new_entry
+from coordq.coordination.memory.validation import check_id, invalid_entry
+from coordq.errors import CoordqError
+
+_GIVEN: Final = ("content", "type", "importance", "tags", "scope", "namespace", "data", "author")
+_NUMBERS: Final = {"created_us": 2**53, "count": 2**53, "uses": 2**53}
+_TIMES: Final = {"used_ms": TIME_MAX_MS, "expires_ms": TIME_MAX_MS}
+_FIELDS: Final = ("id", *_GIVEN, *_NUMBERS, *_TIMES, "superseded_by")
+
+
+def encode(entry: MemoryEntry) -> str:
+    """Returns the line of an entry. It is ASCII, so that no reader splits it in another place."""
+    return json.dumps({name: getattr(entry, name) for name in _FIELDS}) + "\n"
+
+
+def read(lines: Iterable[str | bytes], namespace: str) -> list[tuple[str, MemoryEntry]]:
+    """Returns the entries, each after its successor and with the id that its line has.
+
+    That is not the entry's id if the line was edited. Raises InvalidInput (invalid-memory-entry).
+    """
+    if isinstance(lines, str | bytes):
+        raise invalid_entry("lines", "lines is one text: give an open file, or a list of lines.")
+    entries: dict[str, list[MemoryEntry]] = {}
+    order = TopologicalSorter[str]()
+    number = 1
+    try:
+        for line in lines:  # a file may raise here too
+            if line.strip():
+                name, entry = _read_line(line, namespace)
+                entries.setdefault(name, []).append(entry)
+                order.add(name, entry.superseded_by or "")
+            number += 1
+    except (ValueError, AttributeError, CoordqError) as error:
+        message = f"Line {number} is not an entry, so nothing was imported: {error}"
+        raise invalid_entry("lines", message) from None
+    try:
+        return [(name, one) for name in order.static_order() for one in entries.get(name, ())]
+    except CycleError as error:
+        message = f"The entry {error.args[1][0]} is its own successor, so nothing was imported."
+        raise invalid_entry("lines", f"{message} Correct its superseded_by.") from None
+
+
+def _read_line(line: str | bytes, namespace: str) -> tuple[str, MemoryEntry]:
+    parsed = read_json(line)
+    if not isinstance(parsed, dict):
+        raise ValueError("give a JSON object.")  # noqa: TRY004 - like other malformed JSON
+    fields: dict[str, Any] = {"content": "", "namespace": namespace}
+    fields |= {name: value for name, value in parsed.items() if value is not None}
+    if unknown := sorted(fields.keys() - {*_FIELDS, "tier", "version"}):
+        raise ValueError(unknown_key(unknown[0], _FIELDS))
+    entry = new_entry(**{name: fields[name] for name in _GIVEN if name in fields})
+    limits = _NUMBERS | _TIMES
+    state: Any = {one: whole(one, fields[one], 0, limits[one]) for one in limits if one in fields}
+    successor = check_id(fields["superseded_by"]) if "superseded_by" in fields else None
+    return check_id(fields.get("id", entry.id)), replace(entry, superseded_by=successor, **state)

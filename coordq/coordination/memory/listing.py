@@ -1,0 +1,66 @@
+"""Lists the entries of all tiers in the order of their ids. The cursor is the last id of a page."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import MemoryEntry, MemoryPage
+from coordq.coordination.memory.search.rows import read_stored
+from coordq.coordination.memory.stores.model import RowFilter
+from coordq.coordination.memory.tiers.calls import list_states
+from coordq.coordination.memory.tiers.cold_tier import ColdTier
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+
+
+async def read_page(
+    engine: AsyncEngine, cold: ColdTier, where: RowFilter, after: str, limit: int
+) -> MemoryPage:
+    """Returns the first `limit` entries after an id that pass a filter.
+
+    Redis is read before the store, so that an entry that moves meanwhile is in at least one.
+    """
+    of_rows = replace(where, tags=(), with_hidden=True)  # these two may be out of date in a row
+    found: list[MemoryEntry] = []
+    wanted = max(limit + 1, calls.PAGE)  # one more tells whether another page follows
+    while len(found) <= limit:
+        in_redis = await _read_from_redis(engine, where, after, wanted)
+        rows = await cold.page(after, wanted, of_rows)
+        by_id = {one.entry.id: one.entry for one in read_stored(rows)} | in_redis
+        ids = sorted({*in_redis, *(row.id for row in rows)})[:wanted]
+        for batch in chunks([by_id[one] for one in ids if one in by_id], calls.PAGE):
+            valid = await engine.run(calls.use(batch, len(batch), count=False, superseded=True))
+            found += (entry for entry in valid if _passes(entry, where))
+        if len(ids) < wanted:
+            break
+        after = ids[-1]
+    return MemoryPage(found[:limit], found[limit - 1].id if len(found) > limit else None)
+
+
+async def _read_from_redis(
+    engine: AsyncEngine, where: RowFilter, after: str, wanted: int
+) -> dict[str, MemoryEntry]:
+    found: dict[str, MemoryEntry] = {}
+    cursor = after.encode()
+    while True:
+        cursor, states = await engine.run(list_states(cursor))
+        ids = [entry.id for entry, _ in states if _passes(entry, where)]
+        while ids and len(found) < wanted:
+            amount, page = await engine.run(calls.read_page(ids))
+            del ids[:amount]
+            found.update((one.entry.id, one.entry) for one in page)
+        if not cursor or len(found) >= wanted:
+            return found
+
+
+def _passes(entry: MemoryEntry, where: RowFilter) -> bool:
+    return (
+        where.namespace in {None, entry.namespace}
+        and (not where.scopes or entry.scope in where.scopes)
+        and (not where.types or entry.type in where.types)
+        and (where.with_hidden or not entry.superseded_by)
+        and set(where.tags) <= set(entry.tags)
+    )

@@ -1,0 +1,43 @@
+--[[
+memory/import: stores an exported entry with its times, counters and successor, unless it is known; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  lost        1 if the cold store lacks the text of the known entry, which is then replaced; else 0
+ARGV[2]  created_us  0 for now
+ARGV[3]  count       of its adds
+ARGV[4]  uses        by searches
+ARGV[5]  used_ms     0 for now
+ARGV[6]  expires_ms  0 for an entry that stays
+ARGV[7]  superseded_by  an id, or ''; it is left out if the memory has no such entry
+ARGV[8...]           the 13 arguments of memory/add
+
+Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing was stored
+]]
+--- @include lib/clock
+--- @include lib/memory
+local function add_entry(ARGV)
+--- @include lib/memory_add
+end
+
+local args, expires_ms = { unpack(ARGV, 8) }, tonumber(ARGV[6])
+local nonce, id = args[1], args[2]
+if memory.earlier_result(nonce) then return add_entry(args) end
+if expires_ms > 0 and expires_ms <= now then return { 'expired' } end
+local known = memory.live(id)
+if known and (ARGV[1] == '0' or known.bytes > 0) then return { 'known', known.tier } end
+if known then
+  redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0) -- a full Redis refuses only the first write
+  memory.delete(id)
+end
+
+args[9] = math.max(0, expires_ms - now)
+local reply = add_entry(args)
+if reply[1] ~= 'ok' then return reply end
+local state = memory.read(id)
+if ARGV[2] ~= '0' then state.created_us = tonumber(ARGV[2]) end
+if ARGV[5] ~= '0' then state.used_ms = tonumber(ARGV[5]) end
+state.count, state.uses = tonumber(ARGV[3]), tonumber(ARGV[4])
+if ARGV[7] ~= id and memory.live(ARGV[7]) then state.superseded_by = ARGV[7] end
+memory.write(id, state)
+return reply

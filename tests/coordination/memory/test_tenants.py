@@ -1,0 +1,71 @@
+"""The memory shows a tenant nothing of the tasks of another one."""
+
+from __future__ import annotations
+
+import pytest
+
+import coordq
+from coordq import Client
+from coordq.testing import InProcessWorker
+from tests.coordination.memory.work_history_support import claim, record_all, root
+from tests.coordination.memory.work_history_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
+
+TENANTS = ("acme", "globex", None)
+
+
+def fail_for_each_tenant(client: Client) -> list[str]:
+    """The same agent fails at the same task; returns the ids."""
+    ids = []
+    for tenant in TENANTS:
+        ids.append(client.tasks.enqueue("bill", tenant=tenant).id)
+        claim(client, "bob").fail(f"the card of {tenant} is blocked", retry=False)
+    return ids
+
+
+@pytest.mark.parametrize("source", ["record", "summary", "rule"])
+def test_past_work_is_that_of_one_tenant(client: Client, source: str) -> None:
+    """One tenant's summary does not replace another's, and searches respect tenants too."""
+    if source == "rule":
+        client.memory.set_rule("all", payloads=True)
+    ids = fail_for_each_tenant(client)
+    if source != "record":
+        record_all(client)
+        client.engine.execute(0, "DEL", *(f"{root(client)}t:{one}" for one in ids))
+
+    for tenant, task_id in zip(TENANTS, ids, strict=True):
+        memory = client.memory.using(tenant=tenant)
+        assert [one.data["task_id"] for one in memory.past_work("card")] == [task_id]
+        assert {one.data["task_id"] for one in memory.search("card")} <= {task_id, ids[-1]}
+    assert len(client.memory.using(tenant="*").past_work()) == len(ids)
+
+    client.memory.forget_scope("tenant:acme")
+    left = client.memory.using(tenant="*").past_work()
+    assert {one.data["task_id"] for one in left} == set(ids[1:])
+
+
+def test_a_task_whose_record_is_gone_is_shown_to_no_tenant(client: Client) -> None:
+    """Its event does not say whose it was."""
+    client.memory.set_rule("all")
+    ids = fail_for_each_tenant(client)
+    client.engine.execute(0, "DEL", *(f"{root(client)}t:{one}" for one in ids))
+    record_all(client)
+
+    assert client.memory.past_work() == client.memory.using(tenant="acme").search() == []
+    assert len(client.memory.using(tenant="*").past_work()) == len(ids)
+
+
+def test_claims_and_handlers_have_the_tenant_of_their_task(client: Client) -> None:
+    """They need not name it, for past and for running work."""
+    ids = fail_for_each_tenant(client)
+    agent = coordq.Agent("biller")
+
+    @agent.task
+    async def recall(ctx: coordq.Context) -> list[str]:
+        return [one.id for one in await ctx.memory.past_work("card")]
+
+    for tenant in TENANTS:
+        client.tasks.enqueue("review", tenant=tenant)
+    for task in [claim(client, "ada") for _ in TENANTS]:
+        assert [one.task_id for one in task.memory.assignments(limit=1)] == [task.id]
+    with InProcessWorker(client, agent):
+        assert client.tasks.enqueue("recall", tenant="globex").result(60) == [ids[1]]
