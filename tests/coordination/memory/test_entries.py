@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -239,10 +240,16 @@ def test_the_ranking_beats_plain_order_on_the_tuning_half(redis_url: str) -> Non
     assert figures["memory top five, by words - plain, points"] > 0
 
 
-def test_the_first_example_of_the_guide_runs(redis_url: str, namespace: str) -> None:
-    """With its assertions."""
-    guide = read_page("agents/memory")
-    code = guide.split("```python")[1].split("```")[0]
+@pytest.mark.parametrize(
+    "heading", ["# Memory", "## Correcting", "## Listing", "## Memory at work", "### Partitions"]
+)
+def test_the_examples_of_the_guide_run(
+    redis_url: str, namespace: str, heading: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With their assertions."""
+    monkeypatch.chdir(tmp_path)
+    section = read_page("agents/memory").partition(heading)[2]
+    code = section.split("```python")[1].split("```")[0]
 
     exec(code.replace("connect()", f"connect('{redis_url}?ns={namespace}')"), {})  # noqa: S102
 
