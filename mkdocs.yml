@@ -68,6 +68,7 @@ nav:
       - agents/plans.md
       - agents/memory.md
       - agents/mcp.md
+      - agents/a2a.md
   - Coordination:
       - coordination/consensus.md
       - coordination/consensus-stores.md

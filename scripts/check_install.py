@@ -40,6 +40,21 @@ DEVELOPMENT_EXTRAS: Final = {"test", "lint", "docs", "dev"}
 HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
 """The environment variables with which this machine reaches the Hugging Face hub."""
 USES: Final = {
+    "a2a": """
+import coordq, httpx, json, subprocess
+message = {"messageId": "1", "role": "ROLE_USER", "parts": [{"text": "hello"}]}
+params = {"message": message, "configuration": {"returnImmediately": True}}
+call = {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params}
+with coordq.connect() as client:
+    client.agents.register("ada", tasks=["greet"])
+    with subprocess.Popen("coordq a2a --port 0 --json".split(), stdout=subprocess.PIPE) as server:
+        try:
+            url = json.loads(server.stdout.readline())["url"] + "/agents/ada"
+            answer = httpx.post(url, json=call, headers={"A2A-Version": "1.0"}, timeout=60).json()
+            assert client.tasks.get(answer["result"]["task"]["id"]).args == {"text": "hello"}
+        finally:
+            server.terminate()
+""",
     "etcd": """
 import asyncio
 from coordq.coordination.consensus.open_store import open_store

@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 
 LUA_KEYS = {
+    "a2a:message:<digest>": "The task of an A2A message, for repeats: STRING, expires.",
+    "a2a:tasks:<digest>": "The tasks of an A2A caller at one agent: ZSET, expires.",
     "agent-counts:<source>": (
         "What a worker or a claim has added to the totals: HASH, expires; shard 0 only."
     ),

@@ -109,21 +109,25 @@ class AccessMiddleware:
         name = _host_name(f"//{host}")
         if name not in self._hosts and not _is_address(name):
             text = f"This server does not answer to {name!r}. If it should, add --allow-host."
-            return _error(421, "foreign-host", text)
+            return error_response(421, "foreign-host", text)
         if origin is not None and origin.partition("://")[2] != host:
-            return _error(403, "foreign-origin", f"Web pages from {origin} may not call coordq.")
+            return error_response(
+                403, "foreign-origin", f"Web pages from {origin} may not call coordq."
+            )
         if caller is None:
             text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
-            return _error(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
+            return error_response(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
         if "transfer-encoding" in headers:
-            return _error(411, "length-required", "Send the body with a Content-Length header.")
+            return error_response(
+                411, "length-required", "Send the body with a Content-Length header."
+            )
         if int(headers.get("content-length", 0)) > MAX_BODY_BYTES:
             text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
-            return _error(413, "payload-too-large", text)
+            return error_response(413, "payload-too-large", text)
         return None
 
 
-def _error(
+def error_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None
 ) -> JSONResponse:
     """A JSON-RPC error, which the clients of both protocols can show."""

@@ -65,6 +65,7 @@ SECTIONS: Final[Sections] = {
         ),
         "agent": CommandSpec("fleet.agents", "Find, register and describe agents."),
         "bus": CommandSpec("fleet.bus.messages", "Send and read messages between agents."),
+        "a2a": CommandSpec("fleet.a2a", "Serve the registered agents with the A2A protocol."),
     },
     "Coordination between agents": {
         "plan": CommandSpec("coordination.plans", "Read shared plans."),

@@ -293,7 +293,7 @@ class TasksAPI(APIBase):
         return (self.get(task_id)).progress
 
     def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
-        """Yields a task now, and whenever its state, attempt or progress has changed.
+        """Yields a task now, and whenever its state, attempt, wait or progress has changed.
 
         The last one has ended, and has its `result` or `error`. All tasks that a client follows are
         read together, on one connection per shard, up to five times a second; what happens between

@@ -22,7 +22,7 @@ from coordq.engine.async_concurrency import Lock, lock_scope, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError
-from coordq.work.tasks.model import Task, read_task, task_not_found
+from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
 
@@ -143,7 +143,9 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
         return found
 
     def _change_key(self, snapshot: Task) -> object:
-        return snapshot.state, snapshot.attempt, snapshot.progress
+        # A task can go from one wait to the next between two polls.
+        wait = snapshot.version if snapshot.state is TaskState.SUSPENDED else 0
+        return snapshot.state, snapshot.attempt, snapshot.progress, wait
 
     def _ended(self, snapshot: Task) -> bool:
         return snapshot.state.ended

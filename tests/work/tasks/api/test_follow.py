@@ -34,6 +34,12 @@ def count(ctx: Context) -> str:
     return "counted"
 
 
+@agent.task
+def wait_twice(ctx: Context) -> None:
+    ctx.wait_signal("first")
+    ctx.wait_approval("second")
+
+
 def counting_flow() -> Flow:
     flow = Flow("counting")
     flow.task(count, key="count")
@@ -60,6 +66,20 @@ def test_a_task_is_followed_to_its_end(sharded: Client) -> None:
     assert [task.state for task in seen] == ["ready", *["running"] * 3, "succeeded"]
     assert [task.progress["done"] for task in seen if task.progress] == [1, 2, 2]
     assert [task.result for task in handle.follow()] == ["counted"]
+
+
+def test_the_next_wait_is_a_change(sharded: Client) -> None:
+    """The run between two waits may fall between two polls, and counts as no attempt."""
+    handle = wait_twice.enqueue(sharded)
+    run_burst(sharded, agent)
+    stream = handle.follow(60)
+    first = next(stream)
+    sharded.tasks.signal("first")
+    run_burst(sharded, agent)
+
+    second = next(stream)
+
+    assert first.state == second.state == "suspended"
 
 
 def test_a_flow_shows_progress_inside_a_step(sharded: Client) -> None:

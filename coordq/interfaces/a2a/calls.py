@@ -1,0 +1,72 @@
+"""What the A2A server keeps in Redis beside the tasks: the ids of messages, and callers' lists."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from a2a import types as a2a
+
+from coordq.base.content_hash import digest
+from coordq.base.ids import created_ms, is_id, new_id
+from coordq.base.json_fields import parse_object
+from coordq.engine.call import Call
+from coordq.interfaces.a2a.model import INPUT_SIGNAL, state_of
+from coordq.work.tasks.calls.approvals_and_signals import dump_value
+from coordq.work.tasks.model import BY_LETTER
+
+KEEP_S: Final = 86_400
+"""How long an ended task is kept, and how long a repeated message is recognised."""
+
+
+class Owner(NamedTuple):
+    """A caller at one agent. Its list and all its tasks are on one shard."""
+
+    agent: str
+    caller: str
+    shard: int
+
+
+class ListedTask(NamedTuple):
+    """What ListTasks sorts and filters by."""
+
+    since_ms: int
+    id: str
+    context_id: str
+    state: a2a.TaskState
+
+
+def owner_of(agent: str, caller: str, shards: int) -> Owner:
+    """The owner of a caller's tasks at an agent."""
+    return Owner(agent, caller, int(digest(agent, caller), 16) % shards)
+
+
+def reserve_task(
+    owner: Owner, message: a2a.Message, skill: str, arguments: dict[str, Any]
+) -> Call[str]:
+    """Decides the id of a message's task. The reply is "" if the message's id is taken."""
+    digests = digest(owner, message.message_id), digest(skill, arguments, message.context_id)
+    args = (digest(owner), *digests, new_id(owner.shard), message.context_id, KEEP_S * 1000)
+    return Call("a2a/reserve_task", owner.shard, args, lambda reply: (reply or b"").decode())
+
+
+def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[str]:
+    """Resumes the task of a message: "ok", "reused" or "not-waiting". Raises PayloadTooLarge."""
+    digests = digest(owner, message.message_id), digest(value)
+    args = (message.task_id, *digests, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
+    return Call("a2a/send_input", owner.shard, args, bytes.decode)
+
+
+def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:
+    """Reads a page of an owner's list. The first cursor and the last are b"0"."""
+
+    def read(reply: Any) -> tuple[bytes, list[ListedTask]]:
+        tasks = []
+        for *words, wait in reply[1:]:
+            task_id, context, letter, version, since = (w.decode(errors="replace") for w in words)
+            if is_id(task_id):
+                state = state_of(BY_LETTER[letter], int(version), parse_object(wait))
+                since_ms = int(since) or created_ms(task_id)
+                tasks.append(ListedTask(since_ms, task_id, context or task_id, state))
+        return reply[0], tasks
+
+    return Call("a2a/list_tasks", owner.shard, (digest(owner), cursor), read)

@@ -1,0 +1,281 @@
+"""The operations of A2A. An A2A task is a coordq task, so the handler has no state of its own."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any, Final, NoReturn
+
+from a2a import types as a2a
+from a2a.server.context import ServerCallContext
+from a2a.server.events import Event
+from a2a.server.request_handlers import RequestHandler
+from a2a.utils import errors as a2a_errors
+from a2a.utils import task as task_utils
+from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE
+from a2a.utils.proto_utils import validate_proto_required_fields
+
+from coordq.base.ids import is_id, shard_of
+from coordq.client import AsyncClient
+from coordq.errors import (
+    AgentNotFound,
+    CoordqError,
+    InvalidInput,
+    TaskNotFound,
+    UnrecognizedData,
+    WaitTimeout,
+)
+from coordq.interfaces.a2a import calls, model
+from coordq.interfaces.a2a.calls import ListedTask, Owner
+from coordq.work.explain.sentences import read_wait
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.model import Task, TaskState, task_not_found
+from coordq.work.tasks.options import CAPABILITIES_MAX
+from coordq.work.tasks.payload import dump_args
+
+ID_MAX: Final = 200
+"""Characters of a message id or a context id."""
+CANCEL_WAIT_S: Final = 4.0
+"""How long CancelTask waits for a running task to stop. The SDK's client waits 5 seconds."""
+_NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or GetTask."
+_REUSED: Final = "This messageId was used for a different message. Give each message a new id."
+
+
+class AgentRequestHandler(RequestHandler):
+    """Serves all agents. `context.state` has the request's `agent` and `caller`."""
+
+    def __init__(self, client: AsyncClient, queue: str) -> None:
+        self._client = client
+        self._queue = queue
+
+    async def on_message_send(
+        self, params: a2a.SendMessageRequest, context: ServerCallContext
+    ) -> a2a.Task:
+        with self._request(params, context, writes=True) as owner:
+            task = await self._accept(owner, params)
+            if not params.configuration.return_immediately:
+                async for _ in self._updates(task, None, until_input=True):
+                    pass
+                task = await self._get(owner, task.id)
+            return task_utils.apply_history_length(await self._show(task), params.configuration)
+
+    async def on_message_send_stream(
+        self, params: a2a.SendMessageRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event]:
+        with self._request(params, context, writes=True) as owner:
+            task = await self._accept(owner, params)
+            # The outcome of a fast task arrives in updates, like that of a slow one.
+            running = replace(task, state=TaskState.RUNNING, result=None)
+            first = model.to_a2a(running, {})
+            yield task_utils.apply_history_length(first, params.configuration)
+            async for event in self._updates(task, first.status, until_input=True):
+                yield event
+
+    async def on_subscribe_to_task(
+        self, params: a2a.SubscribeToTaskRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event]:
+        with self._request(params, context) as owner:
+            task = await self._get(owner, params.id)
+            if task.state.ended:
+                raise a2a_errors.UnsupportedOperationError(
+                    f"Task {task.id} has ended. Read it with GetTask."
+                )
+            first = await self._show(task)
+            yield first
+            async for event in self._updates(task, first.status, until_input=False):
+                yield event
+
+    async def on_get_task(self, params: a2a.GetTaskRequest, context: ServerCallContext) -> a2a.Task:
+        with self._request(params, context) as owner:
+            task_utils.validate_history_length(params)
+            task = await self._get(owner, params.id)
+            return task_utils.apply_history_length(await self._show(task), params)
+
+    async def on_cancel_task(
+        self, params: a2a.CancelTaskRequest, context: ServerCallContext
+    ) -> a2a.Task:
+        with self._request(params, context, writes=True) as owner:
+            task = await self._get(owner, params.id)
+            if task.state.ended:
+                raise a2a_errors.TaskNotCancelableError(f"Task {task.id} has ended already.")
+            await self._client.tasks.cancel(task.id, reason=f"cancelled by {owner.caller}")
+            with suppress(WaitTimeout):
+                async for _ in self._client.tasks.follow(task.id, timeout=CANCEL_WAIT_S):
+                    pass
+            return await self._show(await self._get(owner, task.id))
+
+    async def on_list_tasks(
+        self, params: a2a.ListTasksRequest, context: ServerCallContext
+    ) -> a2a.ListTasksResponse:
+        with self._request(params, context) as owner:
+            size = (
+                params.page_size if params.HasField("page_size") else DEFAULT_LIST_TASKS_PAGE_SIZE
+            )
+            task_utils.validate_page_size(size)
+            task_utils.validate_history_length(params)
+            after = task_utils.decode_list_tasks_cursor(params.page_token)
+            if params.page_token and not after:
+                raise a2a_errors.InvalidParamsError("The pageToken is not one of a previous page.")
+            found = await self._find(owner, params)
+            response = a2a.ListTasksResponse(page_size=size, total_size=len(found))
+            if after:
+                found = [one for one in found if _cursor(one).sort_key() < after.sort_key()]
+            if len(found) > size:
+                last = _cursor(found[size - 1])
+                response.next_page_token = task_utils.encode_list_tasks_cursor(last)
+            for one in found[:size]:
+                with suppress(TaskNotFound, UnrecognizedData):  # it has just expired, or is damaged
+                    task = await self._get(owner, one.id)
+                    task = task if params.include_artifacts else replace(task, result=None)
+                    shown = await self._show(task)
+                    response.tasks.append(task_utils.apply_history_length(shown, params))
+            return response
+
+    async def _refuse_push(self, params: Any, context: ServerCallContext) -> NoReturn:
+        raise a2a_errors.PushNotificationNotSupportedError(_NO_PUSH)
+
+    on_create_task_push_notification_config = on_get_task_push_notification_config = _refuse_push
+    on_list_task_push_notification_configs = on_delete_task_push_notification_config = _refuse_push
+
+    async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:
+        raise a2a_errors.UnsupportedOperationError("The agent has no extended card.")
+
+    @contextmanager
+    def _request(
+        self, params: Any, context: ServerCallContext, *, writes: bool = False
+    ) -> Iterator[Owner]:
+        """Checks a request, and turns the errors of coordq into those of A2A."""
+        agent, caller = context.state["agent"], context.state["caller"]
+        if writes and not caller.can_write:
+            raise a2a_errors.InvalidRequestError(
+                "missing-scope: This token may only read. Use one with the scope write."
+            )
+        validate_proto_required_fields(params)
+        try:
+            yield calls.owner_of(agent, caller.name, self._client.engine.shards)
+        except AgentNotFound:  # its message would name agents that are not served
+            text = f"agent-not-found: {no_such_agent(agent)}"
+            raise a2a_errors.InvalidRequestError(text) from None
+        except CoordqError as error:
+            kind: type[a2a_errors.A2AError] = a2a_errors.InternalError
+            if isinstance(error, InvalidInput):
+                kind = a2a_errors.InvalidParamsError
+            elif isinstance(error, TaskNotFound):
+                kind = a2a_errors.TaskNotFoundError
+            raise kind(f"{error.code}: {error.message}", {"code": error.code}) from error
+
+    async def _accept(self, owner: Owner, params: a2a.SendMessageRequest) -> Task:
+        """Starts a task, or continues the one that the message names."""
+        message = params.message
+        task_utils.validate_history_length(params.configuration)
+        if params.configuration.HasField("task_push_notification_config"):
+            raise a2a_errors.PushNotificationNotSupportedError(_NO_PUSH)
+        if max(len(message.message_id), len(message.context_id)) > ID_MAX:
+            raise a2a_errors.InvalidParamsError(
+                f"A messageId or contextId may have at most {ID_MAX} characters."
+            )
+        arguments = model.read_arguments(message)
+        if message.task_id:
+            await self._send_input(owner, message, arguments)
+        return await self._get(
+            owner, message.task_id or await self._start(owner, params, arguments)
+        )
+
+    async def _start(
+        self, owner: Owner, params: a2a.SendMessageRequest, arguments: dict[str, Any]
+    ) -> str:
+        message, agent = params.message, await self._client.agents.get(owner.agent)
+        skill = model.choose_skill(agent, params)
+        dump_args(skill, arguments)  # refuses them before anything is written
+        task_id = await self._client.engine.run(
+            calls.reserve_task(owner, message, skill, arguments)
+        )
+        if not task_id:
+            raise a2a_errors.InvalidParamsError(_REUSED)
+        await self._client.tasks.enqueue(
+            skill,
+            arguments,
+            id=task_id,
+            queue=self._queue,
+            role=agent.role,
+            capabilities=tuple(sorted(agent.capabilities)[:CAPABILITIES_MAX]),
+            on_full="reject",
+            result_ttl=calls.KEEP_S,
+            headers={
+                model.AGENT: owner.agent,
+                model.CALLER: owner.caller,
+                model.CONTEXT_ID: message.context_id or task_id,
+                model.MESSAGE_ID: message.message_id,
+            },
+        )
+        return task_id
+
+    async def _send_input(self, owner: Owner, message: a2a.Message, value: dict[str, Any]) -> None:
+        task = await self._get(owner, message.task_id)
+        if message.context_id not in ("", task.spec.headers.get(model.CONTEXT_ID)):
+            raise a2a_errors.InvalidParamsError(f"Task {task.id} has another contextId.")
+        outcome = await self._client.engine.run(calls.send_input(owner, message, value))
+        if outcome == "reused":
+            raise a2a_errors.InvalidParamsError(_REUSED)
+        if outcome != "ok":
+            why = "has ended" if task.state.ended else "does not wait for a message"
+            raise a2a_errors.UnsupportedOperationError(
+                f"Task {task.id} {why}, and only a person can give an approval. To start a new "
+                "task, send the message without a taskId."
+            )
+
+    async def _get(self, owner: Owner, task_id: str) -> Task:
+        """Raises the same TaskNotFound for a task of somebody else as for none."""
+        if is_id(task_id) and shard_of(task_id) == owner.shard:
+            task = await self._client.tasks.get(task_id)
+            headers = task.spec.headers
+            if (headers.get(model.AGENT), headers.get(model.CALLER)) == (owner.agent, owner.caller):
+                return task
+        raise task_not_found(task_id[:ID_MAX])
+
+    async def _show(self, task: Task) -> a2a.Task:
+        if task.state is not TaskState.SUSPENDED:
+            return model.to_a2a(task, {})
+        (fields,) = await self._client.engine.run(get_checkpoints(shard_of(task.id), [task.id]))
+        return model.to_a2a(task, read_wait(task, fields))
+
+    async def _updates(
+        self, task: Task, last: a2a.TaskStatus | None, *, until_input: bool
+    ) -> AsyncGenerator[Event]:
+        """Yields each status that differs from the last one, and the result before the end."""
+        async for snapshot in self._client.tasks.follow(task.id):
+            shown = await self._show(replace(snapshot, args=None))
+            status = shown.status
+            ids: dict[str, Any] = {"task_id": shown.id, "context_id": shown.context_id}
+            for artifact in shown.artifacts:
+                yield a2a.TaskArtifactUpdateEvent(artifact=artifact, last_chunk=True, **ids)
+            if last is None or (status.state, status.message) != (last.state, last.message):
+                yield a2a.TaskStatusUpdateEvent(status=status, **ids)
+            last = status
+            if until_input and status.state == a2a.TaskState.TASK_STATE_INPUT_REQUIRED:
+                return
+
+    async def _find(self, owner: Owner, params: a2a.ListTasksRequest) -> list[ListedTask]:
+        """All tasks of an owner that pass the filters, the most recently changed first."""
+        tasks: dict[str, ListedTask] = {}
+        cursor = None
+        while cursor != b"0":
+            cursor, page = await self._client.engine.run(calls.list_tasks(owner, cursor or b"0"))
+            tasks |= {one.id: one for one in page}
+        return [
+            one
+            for one in sorted(tasks.values(), reverse=True)
+            if params.context_id in ("", one.context_id)
+            and params.status in (a2a.TaskState.TASK_STATE_UNSPECIFIED, one.state)
+            and one.since_ms >= params.status_timestamp_after.ToMilliseconds()
+        ]
+
+
+def no_such_agent(name: str) -> str:
+    """The error message for an agent that is not registered, or not served."""
+    return f"There is no agent at /agents/{name:.100}. The server's root URL lists its agents."
+
+
+def _cursor(task: ListedTask) -> task_utils.ListTasksCursor:
+    return task_utils.ListTasksCursor(task.since_ms * 1_000_000, task.id)

@@ -1,0 +1,29 @@
+--[[
+a2a/list_tasks: returns the states of about 100 tasks of one A2A caller at one agent.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  owner     as in a2a/reserve_task
+ARGV[2]  cursor    of ZSCAN: "0" for the first page
+
+Returns  {cursor, {id, context, state, version, since_ms, wait}, ...}
+         cursor    "0" after the last page; a task may be on several pages
+         context   "" if its message named none
+         since_ms  0 before its first transition
+         wait      of a suspended task, as in lib/suspend; else ""
+
+It reads only the first line of each record, so large results cost nothing. Tasks that are gone or unreadable are left out.
+]]
+local page = redis.call('ZSCAN', KEYS[1] .. 'a2a:tasks:' .. ARGV[1], ARGV[2], 'COUNT', 100)
+local reply = { page[1] }
+for at = 1, #page[2], 2 do
+  local id, context = string.sub(page[2][at], 1, 22), string.sub(page[2][at], 23)
+  local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 99)
+  local state, version = string.match(type(status) == 'string' and status or '', '^([qrsdwpfc])(%d+)')
+  if state then
+    local since = string.match(status, '^%w+ %d+ %d+ %d+ (%d+)') or '0'
+    local wait = state == 'p' and redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    reply[#reply + 1] = { id, context, state, version, since, type(wait) == 'string' and wait or '' }
+  end
+end
+return reply

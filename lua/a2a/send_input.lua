@@ -1,0 +1,39 @@
+--[[
+a2a/send_input: resumes one task that waits for input from its A2A caller.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  message   as in a2a/reserve_task
+ARGV[3]  content   likewise
+ARGV[4]  signal    the name of the signal that stands for input
+ARGV[5]  value     JSON that the wait returns
+ARGV[6]  keep_ms   for how long a repeated message is recognised
+
+Returns  "ok"           the task was resumed, by this call or an earlier one for this message
+         "reused"       the message's id was used for other content
+         "not-waiting"  the task does not wait for this signal
+
+tasks/send_signal would resume the tasks of all callers.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/suspend
+--- @include lib/finalize_task
+local message = KEYS[1] .. 'a2a:message:' .. ARGV[2]
+-- first, as Redis allows it at maxmemory: input lets a task end
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local known = redis.call('GET', message)
+if known then return known == ARGV[1] .. ARGV[3] and 'ok' or 'reused' end
+
+local task = load_record(ARGV[1])
+local wait = task and task.state == 'p' and get_waits().get(task)
+if not wait or wait.is_step or wait.kind ~= 'signal' or wait.name ~= ARGV[4] then return 'not-waiting' end
+redis.call('SET', message, ARGV[1] .. ARGV[3], 'PX', ARGV[6])
+get_waits().resume(task, wait, '{"value":' .. ARGV[5] .. '}')
+flush_changes()
+return 'ok'

@@ -1,0 +1,277 @@
+"""The ASGI application without a worker: refusals, lists, and what is kept in Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+pytest.importorskip("a2a")
+
+import httpx
+from a2a.types import Message
+
+import coordq
+from coordq.engine import keys, scripts
+from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
+from tests.fixtures.commands import end
+from tests.interfaces.a2a.a2a_setup import token
+from tests.proxy import LossyProxy
+from tests.servers import Server
+from tests.waiting import wait_until_async
+
+pytestmark = pytest.mark.integration
+
+RULES = AccessRules(
+    {token("ada"): Caller("ada", can_write=True), token("reads"): Caller("ada", can_write=False)}
+)
+HEADERS = {"Authorization": f"Bearer {token('ada')}", "A2A-Version": "1.0"}
+AGENT = "/agents/clerk"
+Stored = Callable[[], dict[bytes, bytes]]
+
+
+@asynccontextmanager
+async def served(url: str, **options: Any) -> AsyncIterator[httpx.AsyncClient]:
+    """An HTTP client of the application, which serves the external agent `clerk`."""
+    async with coordq.connect_async(url, redis_timeout=options.pop("redis_timeout", 60)) as client:
+        await client.agents.register("clerk", tasks=["file", "sort"], ttl=600)
+        app = create_app(client, **{"access": RULES} | options)
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(app), base_url="http://localhost", headers=HEADERS
+        ) as http:
+            yield http
+
+
+def rpc(method: str, **params: Any) -> dict[str, Any]:
+    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+
+
+def sending(*parts: Any, configuration: Any = None, **fields: Any) -> dict[str, Any]:
+    message = {"messageId": uuid4().hex, "role": "ROLE_USER", "metadata": {"skill": "file"}}
+    message |= {"parts": list(parts) or [{"text": "hello"}], **fields}  # type: ignore[arg-type]
+    configuration = {"returnImmediately": True} | (configuration or {})
+    return rpc("SendMessage", message=message, configuration=configuration)
+
+
+async def result(http: httpx.AsyncClient, body: dict[str, Any], path: str = AGENT) -> Any:
+    answer = (await http.post(path, json=body)).json()
+    assert "error" not in answer, answer
+    return answer["result"]
+
+
+def nested(depth: int) -> Any:
+    return {"in": nested(depth - 1)} if depth else 1
+
+
+READS = {"Authorization": f"Bearer {token('reads')}"}
+REFUSED: dict[str, tuple[Any, dict[str, str], int, str]] = {
+    "wrong token": (sending(), {"Authorization": "Bearer wrong"}, 401, "invalid-token"),
+    "foreign host": (sending(), {"Host": "evil.example"}, 421, "foreign-host"),
+    "foreign origin": (sending(), {"Origin": "http://evil.example"}, 403, "foreign-origin"),
+    "send without scope": (sending(), READS, 200, "missing-scope"),
+    "stream without scope": (sending() | {"method": "SendStreamingMessage"}, READS, 200, "scope"),
+    "cancel without scope": (rpc("CancelTask", id="x"), READS, 200, "missing-scope"),
+    "large body": (sending({"text": "x" * 2**21}), {}, 413, "payload-too-large"),
+    "large arguments": (sending({"text": "x" * 2**20}), {}, 200, "payload-too-large"),
+    "no JSON": ("{", {}, 200, "Expecting"),
+    "no message": (rpc("SendMessage"), {}, 200, "required"),
+    "no parts": (sending(parts=[]), {}, 200, "parts"),
+    "no skill": (sending(metadata={}), {}, 200, "no default skill.*It has: file, sort"),
+    "unknown skill": (sending(metadata={"skill": "shell"}), {}, 200, "no skill .*shell"),
+    "skill is no text": (sending(metadata={"skill": {}}), {}, 200, "no skill {}"),
+    "a file": (sending({"url": "https://example.com"}), {}, 200, "text or data"),
+    "no object": (sending({"data": [1]}), {}, 200, "object of arguments"),
+    "rounded number": (sending({"data": {"id": [2**53 + 1]}}), {}, 200, "as text"),
+    "not a number": (sending({"data": {"x": float("nan")}}), {}, 200, "object of arguments"),
+    "too deep": (sending({"data": nested(26)}), {}, 200, "25 levels"),
+    "twice": (sending({"text": "a"}, {"data": {"text": "b"}}), {}, 200, "in two parts"),
+    "long context": (sending(contextId="x" * 201), {}, 200, "200 characters"),
+    "push": (
+        sending(configuration={"taskPushNotificationConfig": {"url": "https://example.com"}}),
+        {},
+        200,
+        "no push notifications",
+    ),
+    "history": (sending(configuration={"historyLength": -1}), {}, 200, "non-negative"),
+    "page token": (rpc("ListTasks", pageToken="x"), {}, 200, "pageToken"),
+    "page size": (rpc("ListTasks", pageSize=101), {}, 200, "maximum page size"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+async def test_a_bad_request_is_explained_and_changes_nothing(
+    case: str, url: str, stored: Stored
+) -> None:
+    """Strangers write these requests, and must be able to correct them."""
+    body, headers, status, reason = REFUSED[case]
+    async with served(url) as http:
+        before = stored()
+        content = body if isinstance(body, str) else json.dumps(body)
+        answer = await http.post(AGENT, content=content, headers=headers)
+
+    assert answer.status_code == status
+    assert re.search(reason, str(answer.json()["error"]))
+    assert answer.json()["error"]["code"] != -32603
+    assert stored() == before
+
+
+async def test_the_deepest_and_the_longest_values_are_accepted(url: str) -> None:
+    """What passes the checks must also fit into headers, and into the answer."""
+    body = sending({"data": nested(25)}, messageId="😀" * 200, contextId="😀" * 200)
+    async with served(url) as http:
+        task = (await result(http, body))["task"]
+        listed = await result(http, rpc("ListTasks", contextId="😀" * 200))
+
+    assert task["history"][0]["parts"] == [{"data": nested(25)}]
+    assert listed["tasks"] == [task]
+
+
+async def test_an_outage_is_an_error_and_the_repeat_works(
+    new_server: Callable[..., Server],
+) -> None:
+    """A caller learns that it may try again, and the server needs no restart."""
+    redis, body = new_server(appendonly="yes"), sending()
+    async with served(redis.url, redis_timeout=0.1) as http:
+        redis.stop()
+        for failing in (body, rpc("ListTasks")):
+            error = (await http.post(AGENT, json=failing)).json()["error"]
+            assert error["message"].startswith("redis-unreachable: ")
+        card = await http.get(f"{AGENT}/.well-known/agent-card.json")
+        assert (card.status_code, "redis-unreachable" in card.text) == (503, True)
+
+        redis.start()
+
+        async def listed() -> Any:
+            return (await http.post(AGENT, json=rpc("ListTasks"))).json().get("result")
+
+        assert (await wait_until_async(listed))["totalSize"] == 0
+        assert (await result(http, body))["task"]["status"]["state"] == "TASK_STATE_SUBMITTED"
+
+
+async def test_a_message_that_a_full_queue_refused_can_be_repeated(
+    url: str, client: coordq.Client
+) -> None:
+    """Its id is reserved without a task, as after the death of a server between the two steps."""
+    client.queues.set("inbox", max_backlog=1)
+    first, body = client.tasks.enqueue("other", queue="inbox"), sending()
+    async with served(url, queue="inbox") as http:
+        assert "queue-full" in (await http.post(AGENT, json=body)).text
+        assert (await result(http, rpc("ListTasks")))["totalSize"] == 0
+        end(client, first.id, "succeeded")
+
+        task = (await result(http, body))["task"]
+
+        assert (await result(http, rpc("ListTasks")))["tasks"] == [task]
+
+
+async def test_a_lost_reply_starts_one_task(
+    proxy: LossyProxy, namespace: str, client: coordq.Client
+) -> None:
+    """The engine repeats the reservation by itself."""
+    async with served(f"{proxy.url}?ns={namespace}") as http:
+        await result(http, sending())  # loads the script
+        proxy.drop_reply(scripts.load("a2a/reserve_task").sha.encode())
+        await result(http, sending())
+
+        assert (await result(http, rpc("ListTasks")))["totalSize"] == 2
+    assert (proxy.dropped, len(client.tasks.list())) == (1, 2)
+
+
+async def test_lists_are_filtered_sorted_and_paged(url: str, client: coordq.Client) -> None:
+    """More tasks than one call of the script reads; a damaged one harms only itself."""
+    async with served(url) as http:
+        bodies = [sending(contextId=f"{number % 2}" * 60) for number in range(131)]
+        damaged, *ids = [(await result(http, body))["task"]["id"] for body in bodies]
+        client.engine.execute(0, "SET", keys.task(keys.root(client.namespace, 0), damaged), "?")
+        end(client, ids[0], "succeeded", "filed")
+        ended_ms = client.tasks.get(ids[0]).since_ms
+
+        first = await result(http, rpc("ListTasks", pageSize=100))
+        second = await result(http, rpc("ListTasks", pageToken=first["nextPageToken"]))
+        done = await result(
+            http, rpc("ListTasks", status="TASK_STATE_COMPLETED", includeArtifacts=True)
+        )
+        half = await result(http, rpc("ListTasks", contextId="1" * 60, pageSize=1))
+        none = await result(http, rpc("ListTasks", statusTimestampAfter="2999-01-01T00:00:00Z"))
+
+    since = dict.fromkeys(ids, 0) | {ids[0]: ended_ms}
+    order = sorted(ids, key=lambda one: (since[one] or int(one[:9], 32), one), reverse=True)
+    assert [one["id"] for one in first["tasks"] + second["tasks"]] == order
+    assert (first["totalSize"], second["nextPageToken"]) == (130, "")
+    assert "filed" not in str(first)
+    assert [one["artifacts"][0]["parts"] for one in done["tasks"]] == [[{"text": "filed"}]]
+    assert (half["totalSize"], none["totalSize"]) == (65, 0)
+
+
+def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -> None:
+    """A list is bounded by its tasks, however long one of them waits."""
+    owner = calls.owner_of("clerk", "ada", 1)
+
+    def reserve(message_id: str) -> str:
+        return client.engine.run(calls.reserve_task(owner, Message(message_id=message_id), "a", {}))
+
+    waiting, gone = reserve("waiting"), reserve("gone")
+    client.tasks.enqueue("a", id=waiting)
+    root = keys.root(client.namespace, 0)
+    (key,) = client.engine.execute(0, "KEYS", f"{root}a2a:tasks:*")
+    client.engine.execute(0, "ZADD", key, 1, waiting, 1, gone)
+
+    new = reserve("not enqueued yet")
+
+    assert client.engine.execute(0, "ZRANGE", key, 0, -1) == [waiting.encode(), new.encode()]
+    for name in client.engine.execute(0, "KEYS", f"{root}a2a:*"):
+        assert client.engine.execute(0, "TTL", name) > 0
+
+
+async def test_only_the_named_agents_are_served(url: str, client: coordq.Client) -> None:
+    """An operator can keep an agent, and its name, from callers."""
+    client.agents.register("shell", tasks=["file"])
+    client.agents.register("coder", capabilities=["python"], ttl=600)
+    async with served(url, agents=["clerk", "coder", "absent"]) as http:
+        for name in ("shell", "absent", "sheel"):
+            card = await http.get(f"/agents/{name}/.well-known/agent-card.json")
+            sent = await http.post(f"/agents/{name}", json=sending())
+            assert card.status_code == 404
+            assert "agent-not-found" in sent.json()["error"]["message"]
+            assert name == "shell" or "shell" not in card.text + sent.text
+        assert list((await http.get("/")).json()) == ["clerk", "coder"]
+        task = (await result(http, sending(metadata={}), "/agents/coder/"))["task"]
+        assert "task-not-found" in (await http.post(AGENT, json=rpc("GetTask", id=task["id"]))).text
+
+    claimed = client.tasks.claim(me="coder", capabilities=["python"])
+    assert claimed
+    assert claimed.id == task["id"]
+
+
+async def test_without_rules_the_application_must_name_the_caller(url: str) -> None:
+    """A forgotten middleware must not open the agents to everybody."""
+    async with served(url, access=None) as http:
+        answers = [await http.get("/"), await http.post(AGENT, json=sending())]
+
+    assert [one.status_code for one in answers] == [401, 401]
+
+
+async def test_a_request_ends_when_its_caller_hangs_up(url: str, client: coordq.Client) -> None:
+    """Otherwise each abandoned request would follow its task for as long as no worker runs it."""
+    client.agents.register("clerk", tasks=["file"])
+    body = json.dumps(sending(configuration={"returnImmediately": False})).encode()
+    incoming: asyncio.Queue[Any] = asyncio.Queue()
+    incoming.put_nowait({"type": "http.request", "body": body})
+    headers = [(b"host", b"localhost"), (b"a2a-version", b"1.0")]
+    scope = {"type": "http", "method": "POST", "path": AGENT, "headers": headers}
+    async with coordq.connect_async(url) as aclient:
+        app = create_app(aclient, access=AccessRules())
+        request = asyncio.ensure_future(app(scope, incoming.get, asyncio.Queue[Any]().put))
+        (task,) = await wait_until_async(client.tasks.list)
+        assert not request.done()
+
+        incoming.put_nowait({"type": "http.disconnect"})
+
+        await asyncio.wait_for(request, 60)
+    assert client.tasks.get(task.id).state == "ready"

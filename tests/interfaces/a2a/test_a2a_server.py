@@ -1,0 +1,294 @@
+"""The SDK's client against `coordq a2a`, with a worker behind it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+pytest.importorskip("a2a")
+
+import httpx
+from a2a.helpers import get_artifact_text
+from a2a.types import (
+    CancelTaskRequest,
+    GetTaskRequest,
+    ListTasksRequest,
+    SubscribeToTaskRequest,
+)
+from a2a.utils import errors
+from google.protobuf.json_format import MessageToDict
+
+import coordq
+from coordq.testing import InProcessWorker
+from tests.interfaces.a2a.a2a_setup import (
+    CALLERS,
+    events,
+    next_status,
+    remote,
+    request,
+    send,
+    server,
+    state,
+    token,
+)
+from tests.waiting import wait_until, wait_until_async
+
+pytestmark = pytest.mark.integration
+
+helper = coordq.Agent(
+    "helper", role="aide", capabilities=["text"], interests="Small jobs.", persona="A secret."
+)
+GATES: defaultdict[str, threading.Event] = defaultdict(threading.Event)
+RUNS: Counter[str] = Counter()
+
+
+@helper.task(name="helper")
+async def echo(ctx: coordq.Context, **arguments: Any) -> Any:
+    return [arguments, ctx.headers["a2a-caller"], ctx.headers["a2a-context-id"]]
+
+
+@helper.task
+async def slow(ctx: coordq.Context, text: str) -> str:
+    RUNS[text] += 1
+    ctx.progress(1, 2, "halfway")
+    await wait_until_async(GATES[text].is_set)
+    return f"{text} done"
+
+
+@helper.task
+async def interview(ctx: coordq.Context) -> str:
+    first = await ctx.wait_signal("a2a.input", key="Name?")
+    second = await ctx.wait_signal("a2a.input")
+    return f"{first['text']} {second['age']}"
+
+
+@helper.task
+async def deploy(ctx: coordq.Context) -> str:
+    await ctx.wait_signal("paid")
+    await ctx.wait_approval("deploy")
+    return "deployed"
+
+
+@helper.task
+async def power(exponent: int) -> Any:
+    if exponent < 0:
+        raise coordq.Reject("Too small.")
+    return {"value": 2**exponent + 1}
+
+
+@dataclass
+class Fleet:
+    client: coordq.Client
+    redis: str
+    options: tuple[str, ...]
+    root: str
+
+    @property
+    def url(self) -> str:
+        return f"{self.root}/agents/helper"
+
+
+@pytest.fixture(scope="module")
+def fleet(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    """One server and one worker, on four shards."""
+    url = f"{redis_url}?ns=a2a-{coordq.new_id()}&shards=4"
+    tokens = tmp_path_factory.mktemp("a2a") / "tokens"
+    tokens.write_text("\n".join(f"{line} {token(name)}" for name, line in CALLERS.items()))
+    options = ("--token-file", str(tokens))
+    with ExitStack() as stack:
+        client = stack.enter_context(coordq.connect(url))
+        stack.enter_context(InProcessWorker(client, helper, drain_timeout=0))
+        process, root = stack.enter_context(server(url, *options))
+        wait_until(client.agents.list, what="the agent is registered")
+        yield Fleet(client, url, options, root)
+    assert process.returncode == 0
+
+
+def test_the_card_is_made_from_the_profile(fleet: Fleet) -> None:
+    """Clients choose an agent by its card; a persona is a prompt, and stays private."""
+    with httpx.Client(headers={"Authorization": f"Bearer {token('ada')}"}) as http:
+        answer = http.get(f"{fleet.url}/.well-known/agent-card.json")
+        assert http.get(f"{fleet.root}/.well-known/agent-card.json").json() == answer.json()
+        assert http.get(fleet.root).json() == {"helper": fleet.url}
+    card = answer.json()
+
+    assert (card["name"], card["description"]) == ("helper", "Small jobs.")
+    assert {one["id"] for one in card["skills"]} == set(helper.handlers)
+    assert card["skills"][0]["tags"] == ["text"]
+    assert card["securityRequirements"] == [{"schemes": {"token": {}}}]
+    assert "secret" not in answer.text
+
+
+async def test_parts_become_arguments_of_the_default_skill(fleet: Fleet) -> None:
+    """A client that knows nothing about coordq names no skill."""
+    sent = request("one", {"count": 3, "more": [None]}, "two", context_id="talk")
+    async with remote(fleet.url, streaming=False) as agent:
+        task = await send(agent, sent)
+        short = await agent.get_task(GetTaskRequest(id=task.id, history_length=0))
+    arguments = {"text": "one\ntwo", "count": 3, "more": [None]}
+
+    assert state(task.status) == ("completed", "")
+    assert MessageToDict(task.artifacts[0].parts[0].data) == [arguments, "ada", "talk"]
+    assert [one.message_id for one in task.history] == [sent.message.message_id]
+    assert (short.context_id, list(short.history)) == ("talk", [])
+    stored = fleet.client.tasks.get(task.id)
+    assert (stored.spec.role, stored.spec.capabilities) == ("aide", ("text",))
+    assert type((stored.args or {})["count"]) is int
+
+
+async def test_a_stream_continues_on_another_replica_after_a_kill(fleet: Fleet) -> None:
+    """No server owns a task: it runs once, and any other one streams the rest."""
+    sent = request("killed", skill="slow")
+    with server(fleet.redis, *fleet.options) as (doomed, root):
+        async with remote(f"{root}/agents/helper") as first, remote(fleet.url) as second:
+            stream = first.send_message(sent)
+            task_id = (await anext(stream)).task.id
+            await next_status(stream, ("working", "halfway"))
+            doomed.kill()
+            with pytest.raises(errors.A2AError, match="Network"):
+                await anext(stream)
+
+            resumed = second.subscribe(SubscribeToTaskRequest(id=task_id))
+            repeated = second.send_message(sent)
+            for one in (resumed, repeated):
+                task = (await anext(one)).task
+                assert (task.id, state(task.status)) == (task_id, ("working", "halfway"))
+            GATES["killed"].set()
+            for one in (resumed, repeated):
+                result, end = [event async for event in one]
+                assert get_artifact_text(result.artifact_update.artifact) == "killed done"
+                assert state(end.status_update.status) == ("completed", "")
+
+    assert RUNS["killed"] == 1
+
+
+async def test_racing_repeats_of_a_message_start_one_task(fleet: Fleet) -> None:
+    """Clients retry; the id of a message belongs to its caller and its content."""
+    sent = request("raced", skill="slow", message_id="same")
+    async with remote(fleet.url, streaming=False, polling=True) as agent:
+        tasks = await asyncio.gather(*(send(agent, sent) for _ in range(10)))
+        with pytest.raises(errors.InvalidParamsError, match="used for a different message"):
+            await send(agent, request("other", skill="slow", message_id="same"))
+    GATES["raced"].set()
+    async with remote(fleet.url, "bob", streaming=False) as bob:
+        others = await send(bob, sent)
+    async with remote(fleet.url) as agent:
+        fleet.client.tasks.result(tasks[0].id, timeout=60)
+        late = await events(agent, sent)
+
+    assert len({task.id for task in tasks}) == 1
+    assert others.id != tasks[0].id
+    assert RUNS["raced"] == 2
+    assert [one.WhichOneof("payload") for one in late] == [
+        "task",
+        "artifact_update",
+        "status_update",
+    ]
+
+
+async def test_an_answer_reaches_one_question_of_one_task(fleet: Fleet) -> None:
+    """A signal would wake the tasks of all callers, and a repeat would answer the next question."""
+    async with remote(fleet.url, streaming=False) as ada, remote(fleet.url, "bob") as bob:
+        mine = await send(ada, request({}, skill="interview"))
+        others = (await events(bob, request({}, skill="interview")))[-1].status_update
+        assert state(mine.status) == state(others.status) == ("input_required", "Name?")
+        with pytest.raises(errors.InvalidParamsError, match="another contextId"):
+            await send(ada, request("Ada", task_id=mine.id, context_id="other"))
+
+        name = request("Ada", task_id=mine.id)
+        for task in await asyncio.gather(*(send(ada, name) for _ in range(3))):
+            assert state(task.status) == ("input_required", "The agent needs more input.")
+        done = await send(ada, request({"age": 36}, task_id=mine.id))
+
+        assert get_artifact_text(done.artifacts[0]) == "Ada 36"
+        waiting = await bob.list_tasks(ListTasksRequest(status="TASK_STATE_INPUT_REQUIRED"))
+        assert [state(one.status) for one in waiting.tasks] == [("input_required", "Name?")]
+        with pytest.raises(errors.UnsupportedOperationError, match="has ended"):
+            await send(ada, request("more", task_id=mine.id))
+
+
+async def test_a_caller_can_neither_approve_nor_send_other_signals(fleet: Fleet) -> None:
+    """Approvals are for people, and signals such as a payment come from the application."""
+    async with remote(fleet.url, streaming=False, polling=True) as ada, remote(fleet.url) as hears:
+        task = await send(ada, request({}, skill="deploy"))
+        wait_until(lambda: fleet.client.tasks.get(task.id).state == "suspended")
+        stream = hears.subscribe(SubscribeToTaskRequest(id=task.id))
+        await next_status(stream, ("working", ""))
+        with pytest.raises(errors.UnsupportedOperationError, match="does not wait for a message"):
+            await send(ada, request("paid", task_id=task.id))
+
+        fleet.client.tasks.signal("paid")
+        text = "A person has to approve 'deploy'. A message cannot do that."
+        await next_status(stream, ("input_required", text))
+        with pytest.raises(errors.UnsupportedOperationError, match="only a person"):
+            await send(ada, request("yes", task_id=task.id))
+
+        fleet.client.tasks.approve(task.id)
+        assert state([one async for one in stream][-1].status_update.status) == ("completed", "")
+
+
+async def test_only_its_caller_sees_and_cancels_a_task(fleet: Fleet) -> None:
+    """To anybody else it looks as if it did not exist."""
+    plain = fleet.client.tasks.enqueue("nobody").id
+    async with remote(fleet.url) as ada, remote(fleet.url, "bob") as bob:
+        stream = ada.send_message(request("private", skill="slow", context_id="private"))
+        task_id = (await anext(stream)).task.id
+        await next_status(stream, ("working", "halfway"))
+        for attempt in (
+            bob.get_task(GetTaskRequest(id=task_id)),
+            bob.cancel_task(CancelTaskRequest(id=task_id)),
+            anext(bob.subscribe(SubscribeToTaskRequest(id=task_id))),
+            events(bob, request("mine", task_id=task_id)),
+            ada.get_task(GetTaskRequest(id=plain)),
+            ada.get_task(GetTaskRequest(id="v" * 22)),
+        ):
+            with pytest.raises(errors.TaskNotFoundError, match="There is no task"):
+                await attempt
+        assert (await bob.list_tasks(ListTasksRequest(context_id="private"))).total_size == 0
+        async with remote(fleet.url, "ada-reads") as reader:
+            assert (await reader.list_tasks(ListTasksRequest(context_id="private"))).total_size == 1
+
+        await ada.cancel_task(CancelTaskRequest(id=task_id))
+
+        assert state([one async for one in stream][-1].status_update.status)[0] == "canceled"
+        with pytest.raises(errors.TaskNotCancelableError):
+            await ada.cancel_task(CancelTaskRequest(id=task_id))
+        with pytest.raises(errors.UnsupportedOperationError, match="GetTask"):
+            await anext(ada.subscribe(SubscribeToTaskRequest(id=task_id)))
+
+
+async def test_outcomes_arrive_unchanged_and_without_tracebacks(fleet: Fleet) -> None:
+    """A data part would round a large integer; a traceback would show the agent's code."""
+    async with remote(fleet.url, streaming=False) as agent:
+        sent = ({"exponent": 60}, {"exponent": -1}, "text")
+        large, failed, unfit = await asyncio.gather(
+            *(send(agent, request(one, skill="power")) for one in sent)
+        )
+
+    assert get_artifact_text(large.artifacts[0]) == f'{{"value": {2**60 + 1}}}'
+    assert state(failed.status) == ("failed", "Too small.")
+    assert state(unfit.status)[0] == "failed"
+    assert "argument" in state(unfit.status)[1]
+    assert __file__ not in str(failed) + str(unfit)
+
+
+def test_a_client_of_protocol_0_3_is_served(fleet: Fleet) -> None:
+    """Many frameworks still send it, without a version header."""
+    parts = [{"kind": "text", "text": "old"}]
+    params = {"message": {"messageId": "old", "role": "user", "parts": parts}}
+    body = {"jsonrpc": "2.0", "id": 1, "method": "message/send", "params": params}
+    GATES["old"].set()
+    params["message"]["metadata"] = {"skill": "slow"}  # type: ignore[assignment]
+    headers = {"Authorization": f"Bearer {token('ada')}"}
+
+    task = httpx.post(fleet.url, json=body, headers=headers, timeout=60).json()["result"]
+
+    assert task["status"]["state"] == "completed"
+    assert task["artifacts"][0]["parts"] == [{"kind": "text", "text": "old done"}]
