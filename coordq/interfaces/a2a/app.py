@@ -6,8 +6,11 @@ import asyncio
 from collections.abc import Collection
 
 from a2a.server.context import ServerCallContext
-from a2a.server.request_handlers.response_helpers import agent_card_to_dict
-from a2a.server.routes import DefaultServerCallContextBuilder, create_jsonrpc_routes
+from a2a.server.routes import (
+    DefaultServerCallContextBuilder,
+    create_agent_card_routes,
+    create_jsonrpc_routes,
+)
 from a2a.utils.constants import AGENT_CARD_WELL_KNOWN_PATH
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
@@ -49,7 +52,7 @@ def create_app(
         InvalidInput: The client is not async, or a name is not valid.
 
     """
-    if not isinstance(client, AsyncClient) or isinstance(agents, str):  # type: ignore[redundant-expr]
+    if not isinstance(client, AsyncClient) or isinstance(agents, str):
         raise InvalidOption("create_app takes a client of connect_async, and a list of agents.")
     served = None if agents is None else {check_name("agent", name) for name in agents}
     endpoints = _Endpoints(client, served, check_name("queue", queue))
@@ -94,7 +97,9 @@ class _Endpoints:
             name = names[0] if len(names) == 1 else ""
         agent = await self._client.agents.get(self._check_served(name))
         card = make_card(agent, _url(request, name), needs_token=needs_token)
-        return JSONResponse(agent_card_to_dict(card))
+        (route,) = create_agent_card_routes(card, cache_control="private, max-age=60")
+        response: Response = await route.endpoint(request)
+        return response
 
     async def call(self, request: Request) -> Response:
         """Answers a JSON-RPC request. It stops waiting for a task when the caller hangs up."""

@@ -43,17 +43,17 @@ def owner_of(agent: str, caller: str, shards: int) -> Owner:
 def reserve_task(
     owner: Owner, message: a2a.Message, skill: str, arguments: dict[str, Any]
 ) -> Call[str]:
-    """Decides the id of a message's task. The reply is "" if the message's id is taken."""
-    digests = digest(owner, message.message_id), digest(skill, arguments, message.context_id)
-    args = (digest(owner), *digests, new_id(owner.shard), message.context_id, KEEP_S * 1000)
-    return Call("a2a/reserve_task", owner.shard, args, lambda reply: (reply or b"").decode())
+    """Decides the id of a message's task: the same for each repeat of the message."""
+    repeat = digest(owner, message.message_id, message.context_id, skill, arguments)
+    args = (digest(owner), repeat, new_id(owner.shard), message.context_id, KEEP_S * 1000)
+    return Call("a2a/reserve_task", owner.shard, args, bytes.decode)
 
 
-def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[str]:
-    """Resumes the task of a message: "ok", "reused" or "not-waiting". Raises PayloadTooLarge."""
-    digests = digest(owner, message.message_id), digest(value)
-    args = (message.task_id, *digests, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
-    return Call("a2a/send_input", owner.shard, args, bytes.decode)
+def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:
+    """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
+    repeat = digest(owner, message.message_id, message.task_id, value)
+    args = (message.task_id, repeat, INPUT_SIGNAL, dump_value(value), KEEP_S * 1000)
+    return Call("a2a/send_input", owner.shard, args, bool)
 
 
 def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:

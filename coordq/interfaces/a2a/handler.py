@@ -13,7 +13,7 @@ from a2a.server.events import Event
 from a2a.server.request_handlers import RequestHandler
 from a2a.utils import errors as a2a_errors
 from a2a.utils import task as task_utils
-from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE
+from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE as PAGE_SIZE
 from a2a.utils.proto_utils import validate_proto_required_fields
 
 from coordq.base.ids import is_id, shard_of
@@ -39,7 +39,6 @@ ID_MAX: Final = 200
 CANCEL_WAIT_S: Final = 4.0
 """How long CancelTask waits for a running task to stop. The SDK's client waits 5 seconds."""
 _NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or GetTask."
-_REUSED: Final = "This messageId was used for a different message. Give each message a new id."
 
 
 class AgentRequestHandler(RequestHandler):
@@ -109,9 +108,7 @@ class AgentRequestHandler(RequestHandler):
         self, params: a2a.ListTasksRequest, context: ServerCallContext
     ) -> a2a.ListTasksResponse:
         with self._request(params, context) as owner:
-            size = (
-                params.page_size if params.HasField("page_size") else DEFAULT_LIST_TASKS_PAGE_SIZE
-            )
+            size = params.page_size if params.HasField("page_size") else PAGE_SIZE
             task_utils.validate_page_size(size)
             task_utils.validate_history_length(params)
             after = task_utils.decode_list_tasks_cursor(params.page_token)
@@ -178,9 +175,8 @@ class AgentRequestHandler(RequestHandler):
         arguments = model.read_arguments(message)
         if message.task_id:
             await self._send_input(owner, message, arguments)
-        return await self._get(
-            owner, message.task_id or await self._start(owner, params, arguments)
-        )
+        task_id = message.task_id or await self._start(owner, params, arguments)
+        return await self._get(owner, task_id)
 
     async def _start(
         self, owner: Owner, params: a2a.SendMessageRequest, arguments: dict[str, Any]
@@ -188,11 +184,8 @@ class AgentRequestHandler(RequestHandler):
         message, agent = params.message, await self._client.agents.get(owner.agent)
         skill = model.choose_skill(agent, params)
         dump_args(skill, arguments)  # refuses them before anything is written
-        task_id = await self._client.engine.run(
-            calls.reserve_task(owner, message, skill, arguments)
-        )
-        if not task_id:
-            raise a2a_errors.InvalidParamsError(_REUSED)
+        reserve = calls.reserve_task(owner, message, skill, arguments)
+        task_id = await self._client.engine.run(reserve)
         await self._client.tasks.enqueue(
             skill,
             arguments,
@@ -215,14 +208,11 @@ class AgentRequestHandler(RequestHandler):
         task = await self._get(owner, message.task_id)
         if message.context_id not in ("", task.spec.headers.get(model.CONTEXT_ID)):
             raise a2a_errors.InvalidParamsError(f"Task {task.id} has another contextId.")
-        outcome = await self._client.engine.run(calls.send_input(owner, message, value))
-        if outcome == "reused":
-            raise a2a_errors.InvalidParamsError(_REUSED)
-        if outcome != "ok":
+        if not await self._client.engine.run(calls.send_input(owner, message, value)):
             why = "has ended" if task.state.ended else "does not wait for a message"
             raise a2a_errors.UnsupportedOperationError(
-                f"Task {task.id} {why}, and only a person can give an approval. To start a new "
-                "task, send the message without a taskId."
+                f"Task {task.id} {why}. To start a new task, send the message without a taskId. "
+                "Approvals can only be given by a person."
             )
 
     async def _get(self, owner: Owner, task_id: str) -> Task:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from a2a import types as a2a
 from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
 from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.struct_pb2 import Value
 
 from coordq.base.content_hash import digest
 from coordq.fleet.agents.directory import OUTSIDE, AgentView
@@ -123,9 +124,9 @@ def _as_data(value: Any, depth: int = 0) -> Any:
 def _part(value: Any) -> a2a.Part:
     """A text part for text, else a data part; JSON as text if a data part would change it."""
     if isinstance(value, str):
-        return a2a.Part(text=value)
+        return a2a.Part(text=value.encode(errors="replace").decode())  # progress is not checked
     try:
-        return ParseDict({"data": _as_data(value)}, a2a.Part())
+        return a2a.Part(data=ParseDict(_as_data(value), Value()))
     except ValueError:
         return a2a.Part(text=json.dumps(value), media_type="application/json")
 

@@ -20,6 +20,7 @@ from a2a.types import Message
 import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
+from coordq.work.tasks.calls.task_data import append_output
 from tests.fixtures.commands import end
 from tests.interfaces.a2a.a2a_setup import token
 from tests.proxy import LossyProxy
@@ -41,7 +42,7 @@ async def served(url: str, **options: Any) -> AsyncIterator[httpx.AsyncClient]:
     """An HTTP client of the application, which serves the external agent `clerk`."""
     async with coordq.connect_async(url, redis_timeout=options.pop("redis_timeout", 60)) as client:
         await client.agents.register("clerk", tasks=["file", "sort"], ttl=600)
-        app = create_app(client, **{"access": RULES} | options)
+        app = create_app(client, access=options.pop("access", RULES), **options)
         async with httpx.AsyncClient(
             transport=httpx.ASGITransport(app), base_url="http://localhost", headers=HEADERS
         ) as http:
@@ -54,7 +55,7 @@ def rpc(method: str, **params: Any) -> dict[str, Any]:
 
 def sending(*parts: Any, configuration: Any = None, **fields: Any) -> dict[str, Any]:
     message = {"messageId": uuid4().hex, "role": "ROLE_USER", "metadata": {"skill": "file"}}
-    message |= {"parts": list(parts) or [{"text": "hello"}], **fields}  # type: ignore[arg-type]
+    message |= {"parts": list(parts) or [{"text": "hello"}], **fields}
     configuration = {"returnImmediately": True} | (configuration or {})
     return rpc("SendMessage", message=message, configuration=configuration)
 
@@ -207,6 +208,19 @@ async def test_lists_are_filtered_sorted_and_paged(url: str, client: coordq.Clie
     assert "filed" not in str(first)
     assert [one["artifacts"][0]["parts"] for one in done["tasks"]] == [[{"text": "filed"}]]
     assert (half["totalSize"], none["totalSize"]) == (65, 0)
+
+
+async def test_progress_that_is_not_unicode_is_still_shown(url: str, client: coordq.Client) -> None:
+    """A handler may report the name of a file, and that must not break its caller's list."""
+    async with served(url) as http:
+        started = await result(http, sending())
+        claim = client.tasks.claim(started["task"]["id"], me="clerk")
+        call = append_output(claim.key, progress={"done": 1, "message": "a\udcff"})
+        assert client.engine.run(call)
+
+        (task,) = (await result(http, rpc("ListTasks")))["tasks"]
+
+    assert task["status"]["message"]["parts"][0] == {"text": "a?"}
 
 
 def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -> None:

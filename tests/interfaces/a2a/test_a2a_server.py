@@ -170,12 +170,11 @@ async def test_a_stream_continues_on_another_replica_after_a_kill(fleet: Fleet) 
 
 
 async def test_racing_repeats_of_a_message_start_one_task(fleet: Fleet) -> None:
-    """Clients retry; the id of a message belongs to its caller and its content."""
+    """Clients retry; a repeat has the same caller, id and content."""
     sent = request("raced", skill="slow", message_id="same")
     async with remote(fleet.url, streaming=False, polling=True) as agent:
         tasks = await asyncio.gather(*(send(agent, sent) for _ in range(10)))
-        with pytest.raises(errors.InvalidParamsError, match="used for a different message"):
-            await send(agent, request("other", skill="slow", message_id="same"))
+        different = await send(agent, request("other", message_id="same"))
     GATES["raced"].set()
     async with remote(fleet.url, "bob", streaming=False) as bob:
         others = await send(bob, sent)
@@ -184,7 +183,7 @@ async def test_racing_repeats_of_a_message_start_one_task(fleet: Fleet) -> None:
         late = await events(agent, sent)
 
     assert len({task.id for task in tasks}) == 1
-    assert others.id != tasks[0].id
+    assert len({tasks[0].id, others.id, different.id}) == 3
     assert RUNS["raced"] == 2
     assert [one.WhichOneof("payload") for one in late] == [
         "task",
@@ -227,7 +226,7 @@ async def test_a_caller_can_neither_approve_nor_send_other_signals(fleet: Fleet)
         fleet.client.tasks.signal("paid")
         text = "A person has to approve 'deploy'. A message cannot do that."
         await next_status(stream, ("input_required", text))
-        with pytest.raises(errors.UnsupportedOperationError, match="only a person"):
+        with pytest.raises(errors.UnsupportedOperationError, match="only be given by a person"):
             await send(ada, request("yes", task_id=task.id))
 
         fleet.client.tasks.approve(task.id)
