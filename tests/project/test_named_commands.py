@@ -52,7 +52,9 @@ def exists(words: str) -> bool:
     """Whether the words name a command, and only long options that it has."""
     path, rest = "", words.split()
     while (
-        isinstance(COMMANDS[path], click.Group) and rest and re.fullmatch(r"[a-z][a-z-]*", rest[0])
+        isinstance(COMMANDS[path], click.Group)
+        and rest
+        and re.fullmatch(r"[a-z][a-z0-9-]*", rest[0])
     ):
         path = f"{path} {rest.pop(0)}".strip()
         if path not in COMMANDS:

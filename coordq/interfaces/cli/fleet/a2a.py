@@ -19,7 +19,7 @@ Examples:
 
 
 @click.command("a2a", cls=CLICommand, epilog=_EXAMPLES)
-@option("--agent NAME", "Serve only this agent; can be repeated.", multiple=True)
+@option("--agent NAME", "Serve only this agent.", multiple=True)
 @option("--queue NAME", "The queue of the tasks that callers start.", default="default")
 @http_options(8074)
 def a2a_command(
