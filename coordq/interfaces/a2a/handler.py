@@ -146,7 +146,7 @@ class AgentRequestHandler(RequestHandler):
         agent, caller = context.state["agent"], context.state["caller"]
         if writes and not caller.can_write:
             raise a2a_errors.InvalidRequestError(
-                "missing-scope: This token may only read. Use one with the scope write."
+                "permission-denied: This token may only read. Use one with the scope write."
             )
         validate_proto_required_fields(params)
         try:
