@@ -170,7 +170,7 @@ def paragraphs(text: str | None) -> Iterator[str]:
 
 def command_section(path: str, command: click.Command) -> str:
     """What `--help` says about a command, without the options that all commands have."""
-    context = click.Context(command, info_name=path)
+    context = click.Context(command, info_name=path, **command.context_settings)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
     own = [one for one in command.params if isinstance(one, click.Option) and one not in OPTIONS]
     records = (one.get_help_record(context) for one in own)
