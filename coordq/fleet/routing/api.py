@@ -49,8 +49,8 @@ class AsyncRoutingAPI(AsyncAPIBase):
         file: a file with routes, see `coordq/fleet/routing/routes_file.py`.
         agents: False leaves out the agents of the registry.
         embedder: "lexical" (default: compares words and parts of words, not their meaning),
-            "semantic" (with coordq[semantic]), a function, or an object with name, threshold and
-            embed(texts).
+            "semantic" or the name of a fastembed model (with coordq[semantic]), a function, or an
+            object with name, threshold and embed(texts).
         threshold: the similarity that is enough, -1 to 1. Default: that of the embedder.
         fallback: where texts go that are similar to nothing.
         cache: a coordq.RouteCacheOptions.

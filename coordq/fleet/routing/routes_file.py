@@ -56,8 +56,12 @@ def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> Ro
         if key not in known:
             raise refuse(path, "", unknown_key(str(key), known))
     embedder = data.get("embedder")
-    if embedder is not None and embedder not in NAMES:
-        raise refuse(path, "embedder", f"write {' or '.join(NAMES)}")
+    if (
+        embedder is not None
+        and embedder not in NAMES
+        and not (isinstance(embedder, str) and "/" in embedder)
+    ):
+        raise refuse(path, "embedder", f"write {' or '.join(NAMES)}, or name a fastembed model")
     try:
         return RoutesFile(
             routes=checked(data.get("routes") or {}),

@@ -15,7 +15,7 @@ from benchmarks.routing_data import (
 from coordq.base.confidence_interval import wilson_interval
 from coordq.fleet.routing.cache import RouteCacheOptions
 from coordq.fleet.routing.router import SemanticRouter
-from tests.models import EMBEDDERS, SMALL, embedder_named
+from tests.models import EMBEDDERS, embedder_named
 
 ROUTES = {
     "billing": ["invoices and payments", "refund a charge"],
@@ -188,7 +188,7 @@ def test_many_texts_of_a_stream_are_hits_and_few_are_wrong(embedder: str) -> Non
     caching = RouteCacheOptions(check_every=0)
     router = SemanticRouter(
         held.file.routes,
-        embedder=remembering(embedder_named(embedder, SMALL)),
+        embedder=remembering(embedder_named(embedder)),
         fallback="support",
         caching=caching,
     )

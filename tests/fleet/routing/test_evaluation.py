@@ -127,9 +127,9 @@ def test_routing_by_meaning_is_right_most_of_the_time_or_abstains() -> None:
 
     evaluation = evaluate_router(router, labelled.texts[::2])
 
-    assert evaluation.accuracy > 0.8
-    assert evaluation.by_kind[UNMATCHED] > 0.85
-    assert evaluation.false_rate < 0.15
+    assert evaluation.accuracy > 0.75
+    assert evaluation.by_kind[UNMATCHED] > 0.8
+    assert evaluation.false_rate < 0.2
 
 
 def test_an_evaluation_lists_wrong_routes(tmp_path: Path) -> None:

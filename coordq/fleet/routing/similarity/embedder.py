@@ -38,7 +38,7 @@ class Embedder(Protocol):
         ...
 
 
-Embedding: TypeAlias = "Embedder | str | Callable[[Sequence[str]], Any] | None"
+Embedding: TypeAlias = "Embedder | str | Callable[[list[str]], Any] | None"
 """An embedder as callers give it."""
 
 
@@ -46,18 +46,20 @@ class CallableEmbedder:
     """Makes an embedder of a function."""
 
     def __init__(
-        self, function: Callable[[Sequence[str]], Any], *, name: str = "", threshold: float = 0.5
+        self, function: Callable[[list[str]], Any], *, name: str = "", threshold: float = 0.5
     ) -> None:
         self.name = name or getattr(function, "__name__", type(function).__name__)
         self.threshold = threshold
         self._function = function
 
     def embed(self, texts: Sequence[str]) -> Any:
-        return self._function(texts)
+        return self._function(list(texts))
 
 
 def choose(embedder: Embedding = None) -> Embedder:
     """Find an embedder by name, object or function; None for `lexical`.
+
+    A name with a slash is that of a fastembed model, or a folder.
 
     Raises InvalidSetting for an unknown name, or one whose extra or model cannot be loaded.
     """
@@ -66,8 +68,11 @@ def choose(embedder: Embedding = None) -> Embedder:
     if embedder == SentenceEncoder.name:
         return SentenceEncoder()
     if isinstance(embedder, str):
+        if "/" in embedder:
+            return SentenceEncoder(embedder)
         raise InvalidSetting(
-            f"There is no embedder {embedder!r}. Use {' or '.join(NAMES)}, or pass a callable.",
+            f"There is no embedder {embedder!r}. Use {', '.join(NAMES)}, the name of a fastembed "
+            "model, or a function.",
             embedder=embedder,
         )
     if isinstance(embedder, Embedder):

@@ -1,4 +1,4 @@
-"""The embedder of the extra `[semantic]`: a model from the Hugging Face hub or from a folder."""
+"""The embedder of the extra `[semantic]`: a model that fastembed runs."""
 
 from __future__ import annotations
 
@@ -6,44 +6,44 @@ from collections.abc import Sequence
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from threading import Lock
+from typing import TYPE_CHECKING, Final
 
 from coordq.base import settings
-from coordq.base.json_fields import read_json
 from coordq.base.tokenizer import words
 from coordq.errors import InvalidSetting
 from coordq.fleet.routing.similarity.vector_search import normalize
 
 if TYPE_CHECKING:
-    from coordq.fleet.routing.similarity.embedder import Matrix
-    from coordq.fleet.routing.similarity.transformer import Transformer
+    from fastembed import TextEmbedding
 
-MODEL: Final = "sentence-transformers/all-mpnet-base-v2@e8c3b32edf5434bc2275fc9bab85f82640a19130"
-"""The default, at one revision, so that all machines of a fleet have the same."""
-TOKENS_MAX: Final = 128
-"""Tokens of a text that are read, about 100 words. This bounds the time for a text."""
+    from coordq.fleet.routing.similarity.embedder import Matrix
+
+MODEL: Final = "Xenova/all-MiniLM-L6-v2"
+"""The default: the ONNX export of sentence-transformers/all-MiniLM-L6-v2."""
 PROMPT: Final = "I need help with this: "
 """Put before each text, so that the model reads descriptions and requests alike as requests."""
-FILES: Final = ("config.json", "tokenizer.json", "model.safetensors")
-_PACKAGES: Final = ("huggingface_hub", "onnx", "onnxruntime", "safetensors", "tokenizers")
+_loading: Final = Lock()
 
 
 def installed() -> bool:
     """Whether the extra is installed."""
-    return all(find_spec(name) for name in _PACKAGES)
+    return find_spec("fastembed") is not None
 
 
 class SentenceEncoder:
-    """Embeds the meaning of texts: the mean of the vectors that a model gives their tokens.
+    """Embeds the meaning of texts with a model that is downloaded once and shared in a process.
 
-    model: a BERT or MPNet model, as a folder or as `owner/name[@revision]` on the hub. Default:
-    COORDQ_SEMANTIC_MODEL, else `MODEL`. It is downloaded once, and shared within a process.
+    Args:
+        model: The name of a fastembed model, or a folder with the same files as `MODEL`. Default:
+            COORDQ_SEMANTIC_MODEL, else `MODEL`.
 
-    Raises InvalidSetting when the extra is not installed, or the model cannot be loaded.
+    Raises:
+        InvalidSetting: If the extra is not installed, or the model cannot be loaded.
     """
 
     name = "semantic"
-    threshold = 0.28
+    threshold = 0.26
 
     def __init__(self, model: str | None = None) -> None:
         if not installed():
@@ -54,13 +54,14 @@ class SentenceEncoder:
             )
         self.model = model = model or settings.get("SEMANTIC_MODEL") or MODEL
         try:
-            self._tokenizer, self._transformer = _load(model)
+            with _loading:
+                self._model = _load(model)
         except Exception as error:  # the errors of these libraries have no other common class
             reason = str(error).strip().partition("\n")[0]
             raise InvalidSetting(
                 f"The model {model} cannot be loaded ({type(error).__name__}: {reason}). Its first "
-                "use needs the Hugging Face hub. Or set COORDQ_SEMANTIC_MODEL to a folder with "
-                f"{', '.join(FILES)} of a BERT or MPNet model, or choose the embedder lexical.",
+                "use needs the Hugging Face hub. Set COORDQ_SEMANTIC_MODEL to a fastembed model or "
+                "to a folder with onnx/model.onnx and a tokenizer, or choose the embedder lexical.",
                 embedder=self.name,
                 model=model,
             ) from error
@@ -78,34 +79,28 @@ class SentenceEncoder:
                 row[:] = vector - (vector @ self._prompt) * self._prompt
         return matrix
 
-    def encode(self, text: str) -> Matrix:
-        """The model's own vector for a text, of length 1."""
+    def encode(self, text: str, *, query: bool = False) -> Matrix:
+        """The model's own vector of length 1. Some models read a search query differently."""
         valid = text.encode(errors="replace").decode()  # without lone surrogates
-        return normalize(self._transformer.encode(self._tokenizer.encode(valid).ids).mean(axis=0))
-
-
-def model_file(model: str, name: str) -> Path:
-    """Returns a file of a model. The hub is asked only for what is not in its local cache."""
-    folder = Path(model).expanduser()
-    if folder.is_dir() or folder.is_absolute() or model.startswith("."):
-        return (folder / name).resolve(strict=True)
-    from huggingface_hub import hf_hub_download, try_to_load_from_cache
-
-    repository, _, revision = model.partition("@")
-    cached = try_to_load_from_cache(repository, name, revision=revision or None)
-    if isinstance(cached, str):
-        return Path(cached)
-    return Path(hf_hub_download(repository, name, revision=revision or None))
+        (vector,) = (self._model.query_embed if query else self._model.passage_embed)([valid])
+        return normalize(vector.astype("float32"))
 
 
 @lru_cache(maxsize=2)
-def _load(model: str) -> tuple[Any, Transformer]:
-    from tokenizers import Tokenizer
+def _load(model: str) -> TextEmbedding:
+    import onnxruntime
+    from fastembed import TextEmbedding
+    from fastembed.common.model_description import ModelSource, PoolingType
+    from huggingface_hub.constants import HF_HUB_CACHE
 
-    from coordq.fleet.routing.similarity.transformer import Transformer
-
-    config, vocabulary, weights = (model_file(model, name) for name in FILES)
-    tokenizer = Tokenizer.from_file(str(vocabulary))
-    tokenizer.no_padding()
-    tokenizer.enable_truncation(TOKENS_MAX)
-    return tokenizer, Transformer(read_json(config.read_bytes()), weights)
+    onnxruntime.disable_telemetry_events()
+    if all(known["model"] != MODEL for known in TextEmbedding.list_supported_models()):
+        TextEmbedding.add_custom_model(
+            MODEL, PoolingType.MEAN, normalization=True, sources=ModelSource(hf=MODEL), dim=384
+        )
+    path = Path(model).expanduser()
+    folder = str(path) if path.is_dir() or path.is_absolute() or model.startswith(".") else None
+    # fastembed's own cache is a temporary folder, and a pool of threads would not survive a fork.
+    return TextEmbedding(
+        MODEL if folder else model, HF_HUB_CACHE, threads=1, specific_model_path=folder
+    )

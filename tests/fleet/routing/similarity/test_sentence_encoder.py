@@ -13,57 +13,57 @@ import pytest
 
 from coordq.errors import InvalidSetting
 from coordq.fleet.routing.model import TEXT_MAX
-from coordq.fleet.routing.similarity.embedder import embedded
-from coordq.fleet.routing.similarity.sentence_encoder import (
-    FILES,
-    MODEL,
-    SentenceEncoder,
-    model_file,
-)
-from tests.models import SMALL, encoder
+from coordq.fleet.routing.similarity.embedder import choose, embedded
+from coordq.fleet.routing.similarity.sentence_encoder import MODEL, SentenceEncoder
+from tests.models import FILES, encoder, model_folder
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with the small model."""
-    encoder(SMALL)
+    """A folder with the default model."""
+    encoder()
+    (tmp_path / "onnx").mkdir()
     for name in FILES:
-        (tmp_path / name).symlink_to(model_file(SMALL, name))
+        (tmp_path / name).symlink_to(f"{model_folder()}/{name}")
     return tmp_path
 
 
 def route(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Runs `coordq agent route` with the small model."""
+    """Runs `coordq agent route` with the default model."""
     file = folder / "routes.yaml"
     file.write_text("{embedder: semantic, routes: {billing: [refunds], travel: [flights]}}")
     return subprocess.run(
         [sys.executable, "-m", "coordq", "agent", "route", "my money back", "--routes", file],
-        env={**os.environ, "COORDQ_SEMANTIC_MODEL": SMALL, **environment},
+        env={**os.environ, **environment},
         capture_output=True,
         text=True,
         check=False,
     )
 
 
-@pytest.mark.parametrize(
-    ("model", "expected"),
-    [
-        pytest.param(MODEL, [0.08492, 0.08183, -0.03307, 0.04187], marks=pytest.mark.long),
-        (SMALL, [0.0587, 0.01404, 0.046, -0.01912]),
-    ],
-)
-def test_vectors_are_those_of_the_reference(model: str, expected: list[float]) -> None:
-    """The numbers are from sentence-transformers on torch; the text has all distances of MPNet."""
+def test_vectors_are_those_of_the_reference() -> None:
+    """The numbers are from sentence-transformers on torch."""
     text = "The parcel that I ordered in May has not come, and nobody answers. " * 7
+    expected = [0.0587, 0.01404, 0.046, -0.01912]
 
-    assert encoder(model).encode(text)[:4].tolist() == pytest.approx(expected, abs=2e-5)
+    assert encoder().encode(text)[:4].tolist() == pytest.approx(expected, abs=2e-5)
+
+
+def test_a_model_is_chosen_by_its_name_or_folder(folder: Path) -> None:
+    """A name that fastembed does not know is refused."""
+    expected = encoder().embed(["a refund"]).tolist()
+
+    for name in (MODEL, str(folder)):
+        assert choose(name).embed(["a refund"]).tolist() == expected
+    with pytest.raises(InvalidSetting, match="nobody/nothing is not supported"):
+        choose("nobody/nothing")
 
 
 def test_any_text_is_embedded() -> None:
     """Also lone surrogates and the longest; one without words is similar to nothing."""
-    vectors = embedded(encoder(SMALL), ["a \ud800", "a " * (TEXT_MAX // 2), "荷物", "???"])
+    vectors = embedded(encoder(), ["a \ud800", "a " * (TEXT_MAX // 2), "荷物", "???"])
 
     assert vectors.any(axis=1).tolist() == [True, True, True, False]
 
@@ -71,7 +71,7 @@ def test_any_text_is_embedded() -> None:
 @pytest.mark.long
 def test_a_cached_model_needs_no_network(tmp_path: Path) -> None:
     """The hub is not even asked whether there is a newer one."""
-    encoder(SMALL)
+    encoder()
     with socket.create_server(("127.0.0.1", 0)) as hub:
         done = route(tmp_path, HF_ENDPOINT=f"http://127.0.0.1:{hub.getsockname()[1]}")
 
@@ -98,7 +98,7 @@ def test_without_the_hub_the_error_says_what_helps(folder: Path) -> None:
 def test_a_missing_or_damaged_file_is_refused(folder: Path, name: str) -> None:
     """Each library has errors of its own."""
     (folder / name).unlink()
-    with pytest.raises(InvalidSetting, match=f"No such file.*/{name}"):
+    with pytest.raises(InvalidSetting, match=name):
         SentenceEncoder(str(folder))
 
     (folder / name).write_text(json.dumps({"model_type": "t5", "hidden_act": "relu"}))
