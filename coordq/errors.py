@@ -282,7 +282,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "Too many messages in a row caused each other. End the exchange, or raise `max_hops`."
         ),
         "invalid-embedding": (
-            "An embedder did not return one valid vector for each text. Correct it."
+            "An embedder failed, or did not return one valid vector for each text. Correct it."
         ),
         "result-rejected": (
             "A second agent rejected the result. Facts: id, by (the checking task), note."

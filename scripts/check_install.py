@@ -133,6 +133,8 @@ with coordq.connect() as client:
     routes = {"billing": ["a refund of my payment"], "travel": ["a flight to Rome"]}
     client.routing.configure(routes=routes, embedder="semantic")
     assert client.routing.route("I want my money back").route == "billing"
+    client.memory.add("a refund of my payment")
+    assert client.memory.search("money back")
 """,
     "mcp": """
 import asyncio, mcp, os

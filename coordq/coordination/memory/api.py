@@ -97,7 +97,8 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
             together with "global".
         tenant: whose tasks `past_work` and `assignments` show; its scope is searched too. At first
             they show only tasks without a tenant; "*" shows those of all.
-        embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
+        embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a list
+            of texts, or an object with `name`, `threshold` and `embed`.
         """
         view, changes = copy(self), dict[str, object]()
         for kind, name in (("memory_namespace", namespace), ("agent", me), ("team", team)):
@@ -283,6 +284,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         count_use: whether the results count as used, which keeps them warm for longer.
 
         With "cold" it raises ColdStoreUnreachable or WrongColdStore rather than return a part.
+        It raises PayloadTooLarge for a text with more than 10,000 different words.
         """
         where = replace(
             self._filter(tags, scope),
@@ -295,11 +297,10 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         )
 
     async def _search(self, search: MemorySearch) -> list[MemoryEntry]:
-        validation.check_text("text", search.text, may_be_empty=True)
         whole("limit", search.limit, 1, LIMIT_MAX)
         embedder = self._embedder
-        if search.text.strip() and embedder.enabled and await run_in_thread(embedder.load):
-            (search.vector,) = await run_in_thread(lambda: embedder.embed([search.text]))
+        if search.text.strip() and embedder.enabled:
+            search.vector = await run_in_thread(partial(embedder.embed_question, search.text))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -309,7 +310,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
                     await run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
             may_embed = False
             if unembedded:  # outside the lock, so that other searches do not wait for the model
-                with suppress_errors(RedisFull, ReadOnly, "memory-full"):
+                with suppress_errors(RedisFull, ReadOnly, "memory-full", "invalid-embedding"):
                     await self._embed_rows(unembedded)
                 continue
             if "cold" in search.tiers:
@@ -323,10 +324,14 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
 
-        Raises Refused (memory-full).
+        An entry that the embedder refuses is logged and counted, and is found by its words only.
+
+        Raises Refused (memory-full), CoordqError (invalid-embedding) if the embedder fails for all
+        texts, and InvalidSetting if its model cannot be loaded.
         """
         done: set[str] = set()
-        if await run_in_thread(self._embedder.load):
+        if self._embedder.enabled:
+            await run_in_thread(self._embedder.load)
             while ids := await self._embed_some() - done:
                 done |= ids
             while ids := await self._cold.embed_some(self._embedder) - done:

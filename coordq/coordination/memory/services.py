@@ -94,10 +94,11 @@ class MemoryJanitor(LeaderService):
         from coordq.coordination.memory.search.embedder import MemoryEmbedder
         from coordq.fleet.routing.similarity.sentence_encoder import MODEL
 
-        if name not in {settings.get("MEMORY_EMBEDDER"), settings.get("SEMANTIC_MODEL", MODEL)}:
+        ours = {settings.get("MEMORY_EMBEDDER"), settings.get("SEMANTIC_MODEL", MODEL)}
+        if name.rpartition("#")[0] not in ours:
             return None
         embedder = self._embedder = self._embedder or MemoryEmbedder()
-        return embedder if embedder.load() and embedder.name == name else None
+        return embedder if embedder.try_load() and embedder.name == name else None
 
 
 class WorkRecorder(ShardService):

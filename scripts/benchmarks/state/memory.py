@@ -57,9 +57,9 @@ def memory(url: str) -> dict[str, float]:
 def model_times(count: int = 100) -> dict[str, float]:
     """Times the default model on labelled questions. A search by meaning takes so much longer."""
     embedder = MemoryEmbedder("semantic")
-    if not embedder.load():  # it has logged why
+    if not embedder.try_load():  # it has logged why
         return {}
-    times = _times_ms(lambda text: embedder.embed([text]), read_questions("tuning")[:count])
+    times = _times_ms(embedder.embed_question, read_questions("tuning")[:count])
     title = "memory, the model embeds one question"
     return {f"{title}, p50, ms": times[count // 2], f"{title}, p95, ms": times[count * 95 // 100]}
 
@@ -174,7 +174,7 @@ def _indexes_last(url: str, namespace: str) -> Iterator[None]:
 
     with closing(PostgresStore(url, namespace)) as store:  # the first vector creates its index
         vector = pack_vector(_embed(["first"])[0])
-        store.put([MemoryRow("first", 1, "", "", "", embedder=EMBEDDER.name, vector=vector)])
+        store.put([MemoryRow("first", 1, "", "", "", embedder=_stored_name(), vector=vector)])
         store.forget({"first": 1})
     with psycopg.connect(
         url, autocommit=True, options=f"-c search_path={store.schema},public"
@@ -215,6 +215,13 @@ def _embed(texts: Sequence[str]) -> list[Any]:
 EMBEDDER: Final = CallableEmbedder(_embed, name="table", threshold=0.1)
 
 
+@cache
+def _stored_name() -> str:
+    embedder = MemoryEmbedder(EMBEDDER)
+    embedder.load()
+    return embedder.name
+
+
 def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
     cold = ColdTier(client.engine)
     store, _ = cold.bind()
@@ -230,7 +237,7 @@ def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
         entries = [replace(new_entry(_text(n)), tier="cold", **state) for n in batch]
         packed = (pack_vector(_embed([one.content])[0]) if vectors else b"" for one in entries)
         store.put(
-            to_row(StoredEntry(*both, EMBEDDER.name)) for both in zip(entries, packed, strict=True)
+            to_row(StoredEntry(*both, _stored_name())) for both in zip(entries, packed, strict=True)
         )
         for page in chunks(entries, calls.BATCH):
             client.engine.run(calls.restore("", 2 * now_ms, "", page))

@@ -1,4 +1,4 @@
-"""How often a search of the memory has the right entry among its first five results.
+"""How often a search of the memory has the right entry first, and among its first five results.
 
 The entries and questions in data/memory were written by somebody who did not know the ranking.
 Tune on `tuning` only: the benchmark asks `heldout`.
@@ -13,55 +13,63 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 import coordq
 from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
-from coordq.fleet.routing.similarity.embedder import Embedder, choose
-from coordq.fleet.routing.similarity.sentence_encoder import installed
+from coordq.fleet.routing.similarity.sentence_encoder import SentenceEncoder, installed
 
 DATA = Path(__file__).parents[1] / "data" / "memory"
 TOP = 5
-PLAIN = "plain full text"
+SETS = {"hard": DATA / "hard", "easy": DATA}
 
 
 def memory_quality(url: str) -> dict[str, float]:
-    """Asks the held-out questions; with the default model where [semantic] is installed."""
-    return measure(url, "heldout", choose("semantic") if installed() else None)
+    """Asks the held-out questions of both sets; with the model where [semantic] is installed."""
+    encoder = SentenceEncoder() if installed() else None
+    return {
+        f"memory, {name} set, {title}": value
+        for name in SETS
+        for title, value in measure(url, name, "heldout", encoder).items()
+    }
 
 
-def measure(url: str, half: str, embedder: Embedder | None) -> dict[str, float]:
-    """Returns the shares of right answers for each ranking, and how far ours are ahead."""
-    entries, labelled = _read("entries"), _read(half)
-    questions = read_questions(half)
+def measure(url: str, name: str, half: str, encoder: SentenceEncoder | None) -> dict[str, float]:
+    """Returns the shares of right answers for our rankings and for the plain ones."""
+    entries, labelled = _read(name, "entries"), _read(name, half)
+    questions = [one["question"] for one in labelled]
     answers = {
-        PLAIN: _plain(entries, [_terms(question).split() for question in questions]),
-        "plain without stop words": _plain(entries, [query_terms(one) for one in questions]),
+        "plain FTS5": _plain(entries, [_terms(question).split() for question in questions]),
+        "FTS5 without stop words": _plain(entries, [query_terms(one) for one in questions]),
         "by words": _ours(url, entries, questions, "none"),
     }
-    if embedder is not None:
-        answers["with the embedder"] = _ours(url, entries, questions, embedder)
-
-    def percent(name: str, top: int) -> float:
-        pairs = zip(labelled, answers[name], strict=True)
-        return 100 * sum(one["entry"] in found[:top] for one, found in pairs) / len(labelled)
-
-    figures = {f"memory quality: {half} questions on {len(entries)} entries": float(len(labelled))}
-    for title, top in (("top five", TOP), ("first", 1)):
-        figures |= {f"memory {title}, {name}, %": percent(name, top) for name in answers}
-    for name in list(answers)[2:]:
-        figures[f"memory top five, {name} - plain, points"] = percent(name, TOP) - percent(
-            PLAIN, TOP
-        )
+    if encoder is not None:
+        answers["plain cosine"] = _cosine(entries, questions, encoder)
+        answers["by words and meaning"] = _ours(url, entries, questions, encoder)
+    figures = {f"{half} questions on {len(entries)} entries": float(len(labelled))}
+    for title, top in (("first", 1), ("top five", TOP)):
+        for ranking, results in answers.items():
+            pairs = zip(labelled, results, strict=True)
+            right = sum(one["entry"] in found[:top] for one, found in pairs)
+            figures[f"{title}, {ranking}, %"] = 100 * right / len(labelled)
     return figures
 
 
 def read_questions(half: str) -> list[str]:
-    """The texts of the labelled questions."""
-    return [one["question"] for one in _read(half)]
+    """The texts of the labelled questions of the easy set."""
+    return [one["question"] for one in _read("easy", half)]
 
 
-def _read(name: str) -> list[Any]:
-    return [json.loads(line) for line in (DATA / f"{name}.jsonl").read_bytes().splitlines()]
+def _read(name: str, part: str) -> list[Any]:
+    return [json.loads(line) for line in (SETS[name] / f"{part}.jsonl").read_bytes().splitlines()]
+
+
+def _cosine(entries: list[Any], questions: list[str], encoder: SentenceEncoder) -> list[list[str]]:
+    """The order of the model's own vectors, without a threshold."""
+    matrix = np.array([encoder.encode(one["content"]) for one in entries])
+    orders = (np.argsort(-matrix @ encoder.encode(one, query=True)) for one in questions)
+    return [[entries[at]["id"] for at in order[:TOP]] for order in orders]
 
 
 def _terms(text: str, tags: Sequence[str] = ()) -> str:
@@ -82,7 +90,7 @@ def _plain(entries: list[Any], questions: list[list[str]]) -> list[list[str]]:
 
 
 def _ours(
-    url: str, entries: list[Any], questions: list[str], embedder: Embedder | str
+    url: str, entries: list[Any], questions: list[str], embedder: SentenceEncoder | str
 ) -> list[list[str]]:
     with coordq.connect(url, namespace=f"quality-{coordq.new_id()}") as client:
         memory = client.memory.using(embedder=embedder)

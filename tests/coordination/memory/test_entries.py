@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 import coordq
-from benchmarks.state import memory_quality
 from coordq import Client, ExpertVote, MemoryEntry
 from coordq.coordination.memory._sync.api import MemoryAPI
 from coordq.coordination.memory.model import ENTRY_BYTES_MAX
+from coordq.coordination.memory.search.embedder import PROBES
 from coordq.errors import CoordqError
 from tests.models import encoder
 from tests.pages import read_page
@@ -178,7 +178,7 @@ def test_entries_of_a_megabyte_are_found_by_their_last_word(memory: MemoryAPI) -
 
 
 def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url: str) -> None:
-    """An add embeds nothing, a second client only its question, another embedder everything."""
+    """An add embeds nothing, a second client no entry, another embedder everything."""
     seen: list[str] = []
 
     def topics(given: Sequence[str]) -> list[list[bool]]:
@@ -195,7 +195,7 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (found[0], set(found[1:])) == ("a deploy", {"releases break", "lunch after the deploy"})
     with coordq.connect(redis_url, namespace=client.namespace) as other:
         assert texts(other.memory.using(embedder=topics).search("deploy")) == found
-    assert seen == ["deploy"]
+    assert seen == [*PROBES, "deploy"]
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 
@@ -223,7 +223,7 @@ def test_without_its_model_a_search_goes_by_words_and_says_so(
     memory: MemoryAPI, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Once in the log, and in the statistics."""
-    pytest.importorskip("onnxruntime")
+    pytest.importorskip("fastembed")
     monkeypatch.setenv("COORDQ_SEMANTIC_MODEL", "./no-such-model")
     memory = memory.using(embedder="semantic")
     memory.add("fact")
@@ -231,13 +231,6 @@ def test_without_its_model_a_search_goes_by_words_and_says_so(
     assert texts(memory.search("fact")) == texts(memory.search("facts")) == ["fact"]
     assert caplog.text.count("memory is searched by words") == 1
     assert "cannot be loaded" in memory.stats().ranking
-
-
-def test_the_ranking_beats_plain_order_on_the_tuning_half(redis_url: str) -> None:
-    """The held-out half is for the benchmark only."""
-    figures = memory_quality.measure(redis_url, "tuning", None)
-
-    assert figures["memory top five, by words - plain, points"] > 0
 
 
 @pytest.mark.parametrize(

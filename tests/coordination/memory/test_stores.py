@@ -76,7 +76,7 @@ def test_rows_come_back_as_they_were_put(connect: Callable[[], Store]) -> None:
     assert other.get("abcd") == {one.id: one for one in rows}
     assert other.page("a", 1) == rows[1:2]
     assert len(other.page("", 10)) == 3
-    assert ids(other.match("w17", ALL, 5)) == ["b"]
+    assert ids(other.match("w17", ALL, 5)) == ids(other.match("w144999", ALL, 5)) == ["b"]
 
 
 def test_late_writes_change_nothing(store: Store) -> None:
@@ -122,6 +122,51 @@ def test_words_are_found_in_any_form(store: Store) -> None:
     assert {text: "".join(ids(store.match(text, ALL, 5))) for text in wanted} == wanted
 
 
+def test_words_of_any_script_are_found_in_their_own_entry_only(store: Store) -> None:
+    """A vowel sign does not end a word, and one Chinese or Korean character may be a word."""
+    cases = {
+        "我们的狗在哪里": "他喜欢狗",
+        "物": "荷物がまだです",
+        "집": "집이 멀다",
+        "𠮷": "𠮷田さん",
+        "किताब": "यह किताब नई है",
+        "बात": "बात करो",
+        "புத்தகம்": "இது புத்தகம்",
+        "ข้าว": "ฉันกินข้าวแล้ว",
+        "ເມືອງ": "ໄປເມືອງຫຼວງ",
+        "ឆ្មា": "ខ្ញុំមានឆ្មាមួយ",
+        "ကြောင်": "ငါ့မှာကြောင်ရှိတယ်",
+        "كتب": "كَتَبَ الولد",
+        "ספר": "בֵּית־סֵפֶר",
+        "ΟΔΟΣ": "η οδός",
+        "ｶﾒﾗ": "カメラを返す",
+    }
+    store.put(row(question, text) for question, text in cases.items())
+
+    assert {one: ids(store.match(one, ALL, 5)) for one in cases} == {one: [one] for one in cases}
+
+
+def test_each_word_of_a_long_question_counts(store: Store) -> None:
+    """Postgres allows 1,664 columns and a limited depth of expressions."""
+    store.put([row("a", "needle")])
+
+    assert ids(store.match(" ".join(f"w{n}" for n in range(9_999)) + " needle", ALL, 5)) == ["a"]
+
+
+def test_a_row_is_as_near_as_its_best_passage(store: Store) -> None:
+    """Rows with many near passages do not take the places of others."""
+    long = row("long", embedder="e", vector=pack_vector([[0, 1]] * 31 + [[1, 0]]))
+    store.put([long, row("short", embedder="e", vector=pack_vector([1, 1]))])
+
+    assert store.get(["long"]) == {"long": long}
+    for vector in (EAST, NORTH):
+        hits = store.nearest(vector, "e", ALL, 2)
+        assert [(one.id, round(cosine, 2)) for one, cosine in hits] == [
+            ("long", 1),
+            ("short", 0.71),
+        ]
+
+
 def test_rare_words_count_more(store: Store) -> None:
     """Else the one entry about the subject drowns in those that share a common word."""
     store.put([row("both", "deploy cache"), row("rare", "cache step")])
@@ -146,6 +191,7 @@ def test_filters_apply_before_the_limit(store: Store) -> None:
         RowFilter(tags=("x", "y")),
         RowFilter(min_importance=0.7),
         RowFilter(min_agreement=0),
+        RowFilter(without_tags=("other", "yy")),
     ):
         assert ids(store.match("deploy", where, 2)) == ids(store.match("", where, 2)) == ["a"]
         assert ids(store.nearest(EAST, "e", where, 2)) == ["a"]

@@ -98,7 +98,8 @@ class MemoryAPI(WorkHistoryAPI):
             together with "global".
         tenant: whose tasks `past_work` and `assignments` show; its scope is searched too. At first
             they show only tasks without a tenant; "*" shows those of all.
-        embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
+        embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a list
+            of texts, or an object with `name`, `threshold` and `embed`.
         """
         view, changes = copy(self), dict[str, object]()
         for kind, name in (("memory_namespace", namespace), ("agent", me), ("team", team)):
@@ -284,6 +285,7 @@ class MemoryAPI(WorkHistoryAPI):
         count_use: whether the results count as used, which keeps them warm for longer.
 
         With "cold" it raises ColdStoreUnreachable or WrongColdStore rather than return a part.
+        It raises PayloadTooLarge for a text with more than 10,000 different words.
         """
         where = replace(
             self._filter(tags, scope),
@@ -294,11 +296,10 @@ class MemoryAPI(WorkHistoryAPI):
         return self._search(MemorySearch(text, where, limit, chosen or TIERS, count_use=count_use))
 
     def _search(self, search: MemorySearch) -> list[MemoryEntry]:
-        validation.check_text("text", search.text, may_be_empty=True)
         whole("limit", search.limit, 1, LIMIT_MAX)
         embedder = self._embedder
-        if search.text.strip() and embedder.enabled and run_in_thread(embedder.load):
-            (search.vector,) = run_in_thread(lambda: embedder.embed([search.text]))
+        if search.text.strip() and embedder.enabled:
+            search.vector = run_in_thread(partial(embedder.embed_question, search.text))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -308,7 +309,7 @@ class MemoryAPI(WorkHistoryAPI):
                     run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
             may_embed = False
             if unembedded:  # outside the lock, so that other searches do not wait for the model
-                with suppress_errors(RedisFull, ReadOnly, "memory-full"):
+                with suppress_errors(RedisFull, ReadOnly, "memory-full", "invalid-embedding"):
                     self._embed_rows(unembedded)
                 continue
             if "cold" in search.tiers:
@@ -322,10 +323,14 @@ class MemoryAPI(WorkHistoryAPI):
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
 
-        Raises Refused (memory-full).
+        An entry that the embedder refuses is logged and counted, and is found by its words only.
+
+        Raises Refused (memory-full), CoordqError (invalid-embedding) if the embedder fails for all
+        texts, and InvalidSetting if its model cannot be loaded.
         """
         done: set[str] = set()
-        if run_in_thread(self._embedder.load):
+        if self._embedder.enabled:
+            run_in_thread(self._embedder.load)
             while ids := self._embed_some() - done:
                 done |= ids
             while ids := self._cold.embed_some(self._embedder) - done:

@@ -1,89 +1,178 @@
-"""Loads the embedder of the memory on first use. If that fails, searches use only words."""
+"""Makes the vectors of questions and entries: one for each passage of a text."""
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
-from typing import Final
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final
 
 from coordq.base import settings
 from coordq.base.clock import lease_time
 from coordq.base.names import check_choice
-from coordq.coordination.memory.stores.model import MemoryRow, pack_vector
+from coordq.coordination.memory.stores.model import PASSAGES_MAX, MemoryRow, pack_vector
 from coordq.engine.call import chunks
-from coordq.errors import InvalidSetting
-from coordq.fleet.routing.similarity.embedder import NAMES, Embedder, Embedding, choose, embedded
-from coordq.fleet.routing.similarity.sentence_encoder import SentenceEncoder, installed
+from coordq.errors import CoordqError, InvalidSetting
+from coordq.fleet.routing.similarity.embedder import (
+    NAMES,
+    Embedding,
+    choose,
+    embedded,
+)
+from coordq.fleet.routing.similarity.sentence_encoder import MODEL, SentenceEncoder, installed
 
-TEXT_MAX: Final = 2000
-"""Characters of a text that are embedded."""
+if TYPE_CHECKING:
+    from coordq.fleet.routing.similarity.embedder import Matrix
+
 RETRY_S: Final = 600.0
-"""After so long a model that could not be loaded is tried again."""
-MODEL_THRESHOLD: Final = 0.18
-"""Minimum similarity with the model of `[semantic]`; the right entry reaches it for 220 of the 221
+"""After so long a search tries again to load a model."""
+THRESHOLD: Final = 0.18
+"""The least similarity with a model or a function; the right entry reaches it for 323 of the 326
 tuning questions. Routing needs more, because a wrong route costs more than a wrong result."""
 BATCH: Final = 4
+LONG_TEXT: Final = 2000
+"""Rows with more characters are embedded one by one, so that a deadline is not missed by much."""
+BYTES_MAX: Final = 1_000_000
+"""No further rows are embedded for one call to Redis once their vectors have this size."""
+PROBES: Final = ("The deploy failed on Friday.", "Who pays for lunch?", "用户 42")
+"""Texts whose vectors identify a model, and show whether an embedder works at all."""
+_PASSAGE: Final = re.compile(
+    rb"(?s).{1,500}\Z|.{250,498}(?:[.!?]\s|\n)|.{250,499}\s|.{1,500}(?![\x80-\xbf])"
+)
+"""Up to 500 bytes, which fit a window of 512 tokens in any script. A passage ends with the text,
+else with a sentence, a word or a character."""
+_NOT_LATIN: Final = re.compile(r"[^\W\x00-\u024f]")
 _log = logging.getLogger("coordq")
 
 
 class MemoryEmbedder:
     """Makes packed vectors. Its methods block.
 
-    choice: an embedder, its name, or "none". Default: COORDQ_MEMORY_EMBEDDER, else "semantic" where
+    choice: what `choose` takes, or "none". Default: COORDQ_MEMORY_EMBEDDER, else "semantic" where
     that extra is installed. Raises InvalidOption and InvalidSetting for anything else.
     """
 
     def __init__(self, choice: Embedding = None) -> None:
         if choice is None:
-            choice = settings.get("MEMORY_EMBEDDER")
-        if isinstance(choice, str):
+            choice = settings.get("MEMORY_EMBEDDER") or ("semantic" if installed() else "none")
+        if not isinstance(choice, str):
+            chosen = choose(choice)
+            if chosen is not choice:  # a function, which has no threshold of its own
+                chosen.threshold = THRESHOLD
+            choice = chosen
+        elif "/" not in choice:
             check_choice("embedder", choice, ("none", *NAMES))
-        elif choice is not None:
-            choice = choose(choice)
-        elif installed():
-            choice = "semantic"
         self._choice = choice
-        self._embedder: Embedder | None = None
+        self._dimensions: int | None = None
         self._retry_at = 0.0
         self.name = ""
-        """What vectors are stored under; known after `load`."""
+        """What vectors are stored under: `<name>#<fingerprint>`. Known after `load`."""
         self.threshold = 0.0
         """The least similarity of a result; known after `load`."""
-        self.enabled = choice not in (None, "none")
+        self.enabled = choice != "none"
         self.ranking = "words and meaning" if self.enabled else "words"
         """How results are ranked, for people."""
 
-    def load(self) -> bool:
-        """Returns whether there is an embedder. If its model cannot be loaded, that is logged."""
-        if self._embedder is None and self.enabled and lease_time() >= self._retry_at:
+    def load(self) -> None:
+        """Identifies the model. Raises InvalidSetting, CoordqError (invalid-embedding)."""
+        if not self.name:
+            loaded = self._choice = choose(self._choice)
+            name, self.threshold = loaded.name, loaded.threshold
+            if isinstance(loaded, SentenceEncoder):
+                name, self.threshold = loaded.model, THRESHOLD
+            probes = self._run(PROBES)
+            self._dimensions, self.name = probes.shape[1], f"{name}#{_fingerprint(probes)}"
+            self.ranking = f"words and meaning ({self.name})"
+
+    def try_load(self) -> bool:
+        """Returns whether the embedder is loaded. An error is logged."""
+        if self.enabled and lease_time() >= self._retry_at:
             try:
-                loaded = choose(self._choice)
-            except InvalidSetting as error:
-                self._retry_at = lease_time() + RETRY_S
-                self.ranking = f"words, because the embedder failed: {error}"
-                _log.warning("memory is searched by %s", self.ranking)
-            else:
-                self.name, self.threshold = loaded.name, loaded.threshold
-                if isinstance(loaded, SentenceEncoder):
-                    self.name, self.threshold = loaded.model, MODEL_THRESHOLD
-                self.ranking = f"words and meaning ({self.name})"
-                self._embedder = loaded
-        return self._embedder is not None
+                self.load()
+            except CoordqError as error:
+                if isinstance(error, InvalidSetting):
+                    self._retry_at = lease_time() + RETRY_S
+                self._report(error)
+        return bool(self.name)
 
-    def embed(self, texts: Sequence[str]) -> list[bytes]:
-        """A vector for each text, after `load` has returned True.
-
-        Raises CoordqError (invalid-embedding).
-        """
-        matrix = embedded(choose(self._embedder), [text[:TEXT_MAX] for text in texts])
-        return [pack_vector(vector) for vector in matrix]
+    def embed_question(self, text: str) -> bytes:
+        """The vectors of a question. If the embedder fails, that is logged, and there are none."""
+        if not self.try_load():
+            return b""
+        try:
+            vector = pack_vector(self._run(_passages(text), query=True))
+        except CoordqError as error:
+            self._report(error)
+            return b""
+        self.ranking = f"words and meaning ({self.name})"
+        return vector if any(vector) else b""
 
     def embed_rows(self, rows: Sequence[MemoryRow], seconds: float) -> dict[str, bytes]:
-        """Vectors by id for the first rows, as many as are begun within `seconds`."""
+        """Vectors by id for the first rows, as many as are begun within `seconds`; after `load`.
+
+        Raises CoordqError (invalid-embedding) if the embedder fails whatever the text.
+        """
         deadline, vectors = lease_time() + seconds, dict[str, bytes]()
-        for batch in chunks(rows, BATCH):
-            made = self.embed([row.text for row in batch])
-            vectors.update(zip((row.id for row in batch), made, strict=True))
-            if lease_time() >= deadline:
+        has_long = any(len(row.text) > LONG_TEXT for row in rows)
+        for batch in chunks(rows, 1 if has_long else BATCH):
+            vectors |= self._embed_batch(batch)
+            if lease_time() >= deadline or sum(map(len, vectors.values())) >= BYTES_MAX:
                 break
         return vectors
+
+    def _embed_batch(self, rows: Sequence[MemoryRow], *, again: bool = False) -> dict[str, bytes]:
+        """A row that fails twice while the probes work gets zeros, and is not sent again."""
+        passages = {row.id: _passages(row.text) for row in rows}
+        try:
+            made = iter(self._run(list(chain(*passages.values()))))
+        except CoordqError as error:
+            zeros = pack_vector(0 * self._run(PROBES))
+            if again:
+                _log.warning("memory entry %s is found by its words only: %s", rows[0].id, error)
+                return {rows[0].id: zeros}
+            return {row.id: self._embed_batch([row], again=True)[row.id] for row in rows}
+        return {key: pack_vector(list(islice(made, len(own)))) for key, own in passages.items()}
+
+    def _run(self, texts: Sequence[str], *, query: bool = False) -> Matrix:
+        import numpy as np
+
+        embedder = choose(self._choice)
+        try:
+            if not isinstance(embedder, SentenceEncoder):
+                return embedded(embedder, texts, self._dimensions)
+            matrix = np.array([embedder.encode(text, query=query) for text in texts])
+        except Exception as error:  # a function of the user may raise anything
+            raise CoordqError(
+                f"The embedder {embedder.name} failed ({type(error).__name__}: {error}). Check "
+                "it, or choose another.",
+                code="invalid-embedding",
+                embedder=embedder.name,
+            ) from error
+        if embedder.model == MODEL:  # it finds all texts in another script alike
+            matrix[
+                [2 * len(_NOT_LATIN.findall(one)) > sum(map(str.isalpha, one)) for one in texts]
+            ] = 0
+        return matrix
+
+    def _report(self, error: CoordqError) -> None:
+        self.ranking = f"words, because the embedder failed: {error}"
+        _log.warning("memory is searched by %s", self.ranking)
+
+
+def _passages(text: str) -> list[str]:
+    """Splits a text. Of too many passages it takes the first, the last, and evenly between."""
+    found = [one for one in _PASSAGE.findall(text.encode()) if one.strip()] or [b" "]
+    count = min(len(found), PASSAGES_MAX)
+    return [found[at * (len(found) - 1) // max(1, count - 1)].decode() for at in range(count)]
+
+
+def _fingerprint(probes: Matrix) -> str:
+    """The size of the vectors, and on which side of 24 fixed planes they lie (Charikar, 2002).
+
+    Unlike a digest, that rarely changes with the rounding errors of another machine.
+    """
+    import numpy as np
+
+    planes = np.sin(np.arange(1.0, 24 * probes.size + 1) ** 2).reshape(24, -1)
+    return f"{probes.shape[1]}-{np.packbits(planes @ probes.ravel() > 0).tobytes().hex()}"

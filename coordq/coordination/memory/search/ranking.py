@@ -1,9 +1,9 @@
 """Orders the candidates of a search, whichever stores they come from.
 
 The scores of two full-text indexes cannot be compared, so all candidates are also scored by
-trigrams of characters (McNamee and Mayfield, 2004), which gives them one scale. That order and the
-one by meaning are joined by reciprocal rank fusion (Cormack, Clarke and Buettcher, 2009). The
-constants were chosen on the tuning half of the labelled questions.
+trigrams of characters (McNamee and Mayfield, 2004), which gives them one scale. The result is a
+weighted sum of that score and the cosine, which is better than fusing ranks (Bruch, Gai and Ingber,
+2023). The constants were chosen on the tuning halves of the labelled questions.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from typing import Final
 
 from coordq.base.tokenizer import STOP_WORDS
 from coordq.coordination.memory.stores.model import MemoryRow
-from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
+from coordq.coordination.memory.stores.terms import fold, indexed_terms, query_terms
 
 ScoredRows = Sequence[tuple[MemoryRow, float]]
-FUSION_K: Final = 2
-"""Added to each rank. It is small, so that the first of either list is among the first results."""
+WORDS_WEIGHT: Final = 0.5
+"""What a row with all words of the question gains on top of its cosine."""
+FULL_MATCH_TERMS: Final = 12
+"""A row with so many rare terms of a long question counts as having all."""
 LENGTH_WEIGHT: Final = 0.3
 """How much a long text is marked down, like `b` of BM25."""
 RARITY_BASE: Final = 100
@@ -41,6 +43,8 @@ def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> l
     """Returns the newest version of each row, best first; for a blank text the newest first.
 
     by_words: the full-text matches of each store.
+    by_meaning: the cosines of all candidates that have a vector. For the others the score by words
+        stands in, so that a new entry is not behind all that are embedded.
 
     Of rows that fit equally well the more important one is first, then the newer one.
     """
@@ -49,48 +53,55 @@ def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> l
     newest_first = sorted(rows.values(), key=lambda row: -row.version)
     if not text.strip():
         return newest_first
-    fused = dict.fromkeys(rows, 0.0)
-    for scores in (
-        _word_scores(query_terms(text), by_words),
-        {row.id: similarity for row, similarity in by_meaning},
-    ):
-        places: dict[float, int] = {}
-        for place, row_id in enumerate(sorted(scores, key=scores.__getitem__, reverse=True), 1):
-            fused[row_id] += 1 / (FUSION_K + places.setdefault(scores[row_id], place))
+    words = dict.fromkeys(rows, 0.0) | _word_scores(query_terms(text), by_words)
+    cosines = words | {row.id: cosine for row, cosine in by_meaning}
+    # Squared, so that a word which is shared by chance does not push a paraphrase down.
+    fused = {row_id: cosines[row_id] + WORDS_WEIGHT * words[row_id] ** 2 for row_id in rows}
     return sorted(newest_first, key=lambda row: (-fused[row.id], -row.importance))
 
 
 def _word_scores(terms: Sequence[str], stores: Sequence[ScoredRows]) -> dict[str, float]:
-    """Adds the store's own score to that by trigrams, scaled so that the best of both are equal."""
-    by_trigrams = _trigram_scores(terms, {row.id: row for row, _ in chain(*stores)})
+    """Adds the store's own score to that by trigrams, scaled so that the best of both are equal.
+
+    The best row gets the share of the question that is matched, so all scores are from 0 to 1.
+    """
+    by_trigrams, share = _trigram_scores(terms, {row.id: row for row, _ in chain(*stores)})
     scores: dict[str, float] = {}
     for matches in filter(None, stores):
         best = max(score for _, score in matches) or 1.0
         scale = max(by_trigrams[row.id] for row, _ in matches)
         scores |= {row.id: by_trigrams[row.id] + score / best * scale for row, score in matches}
-    return scores
+    best = max(scores.values(), default=0) or 1.0
+    return {row_id: score / best * share for row_id, score in scores.items()}
 
 
-def _trigram_scores(terms: Sequence[str], rows: Mapping[str, MemoryRow]) -> dict[str, float]:
-    """Each term adds its trigrams that a row has, weighted by how few candidates have them."""
+def _trigram_scores(
+    terms: Sequence[str], rows: Mapping[str, MemoryRow]
+) -> tuple[dict[str, float], float]:
+    """Each term adds its trigrams that a row has, weighted by how few candidates have them.
+
+    Also returns the largest share of the question's weight that any row has.
+    """
     texts = {row_id: _compared_text(row, terms) for row_id, row in rows.items()}
-    scores = dict.fromkeys(rows, 0.0)
+    scores, total = dict.fromkeys(rows, 0.0), 0.0
     for term in terms:
         for at in range(len(term)):
             trigram = f" {term} "[at : at + 3]
             holders = [row_id for row_id, text in texts.items() if trigram in text]
             weight = log(1 + RARITY_BASE / max(1, len(holders))) / len(term)
+            total += weight
             for row_id in holders:
                 scores[row_id] += weight
+    full = min(total, FULL_MATCH_TERMS * log(1 + RARITY_BASE)) or 1.0
     mean = sum(map(len, texts.values())) / max(1, len(texts))
     return {
         row_id: score / (1 + LENGTH_WEIGHT * (min(len(texts[row_id]) / mean, 3) - 1))
         for row_id, score in scores.items()
-    }
+    }, min(1.0, max(scores.values(), default=0) / full)
 
 
 def _compared_text(row: MemoryRow, terms: Sequence[str]) -> str:
     if len(row.text) > TEXT_MAX:
-        whole = row.text.casefold()
+        whole = fold(row.text)
         row = replace(row, text=" ".join((whole[:TEXT_MAX], *filter(whole.__contains__, terms))))
     return f" {indexed_terms(row)} "

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from coordq.base import clock, metrics
@@ -12,12 +12,22 @@ from coordq.coordination.memory import calls
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.search.ranking import ScoredRows, rank, with_compounds
 from coordq.coordination.memory.search.rows import read_stored
-from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, RowFilter
+from coordq.coordination.memory.stores.model import (
+    MemoryRow,
+    MemoryStoreProtocol,
+    RowFilter,
+    rank_by_cosine,
+    split_vector,
+)
+from coordq.coordination.memory.stores.terms import query_terms
+from coordq.coordination.memory.validation import check_text
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import ReadOnly, RedisFull
+from coordq.errors import PayloadTooLarge, ReadOnly, RedisFull
 
 LIMIT_MAX: Final = 1000
+QUESTION_TERMS_MAX: Final = 10_000
+"""Different terms in a question. Each is a lookup in each store, so more are refused."""
 EXTRA_CANDIDATES: Final = 30
 """So many more than the limit are taken from each store, by words and by meaning."""
 CANDIDATES_MAX: Final = 10_000
@@ -25,7 +35,10 @@ CANDIDATES_MAX: Final = 10_000
 
 
 class MemorySearch:
-    """One search, and the candidates that it has so far."""
+    """One search, and the candidates that it has so far.
+
+    accepts: a condition on entries that the stores cannot check. It applies before the limit.
+    """
 
     def __init__(
         self,
@@ -35,9 +48,15 @@ class MemorySearch:
         tiers: tuple[str, ...],
         *,
         count_use: bool = True,
+        accepts: Callable[[MemoryEntry], bool] = lambda _: True,
     ) -> None:
+        if len(query_terms(check_text("text", text, may_be_empty=True))) > QUESTION_TERMS_MAX:
+            raise PayloadTooLarge(
+                f"The question has more than {QUESTION_TERMS_MAX:,} different words. Search for "
+                "the part that matters."
+            )
         self.text, self.where, self.limit, self.tiers = text, where, limit, tiers
-        self.count_use = count_use
+        self.count_use, self._accepts = count_use, accepts
         self.vector, self.embedder, self.min_similarity = b"", "", 0.0
         self.by_words: list[ScoredRows] = []
         self.by_meaning: list[tuple[MemoryRow, float]] = []
@@ -55,11 +74,21 @@ class MemorySearch:
             self.by_words.append(store.match(with_compounds(self.text), self.where, amount))
             self._has_more |= len(self.by_words[-1]) == amount
             if self.vector:
-                nearest = store.nearest(self.vector, self.embedder, self.where, amount)
-                similar = [hit for hit in nearest if hit[1] >= self.min_similarity]
-                self.by_meaning += similar
-                self._has_more |= len(similar) == amount
+                self._collect_by_meaning(store, amount, {row.id for row, _ in self.by_words[-1]})
             metrics.MEMORY_SEARCH.observe(clock.monotonic() - began, tier)
+
+    def _collect_by_meaning(self, store: MemoryStoreProtocol, amount: int, ids: set[str]) -> None:
+        """Adds the rows near any passage of the question, and the cosines of the rows in `ids`."""
+        rows: dict[str, MemoryRow] = {}
+        for vector in split_vector(self.vector):
+            nearest = store.nearest(vector, self.embedder, self.where, amount)
+            similar = {row.id: row for row, cosine in nearest if cosine >= self.min_similarity}
+            self._has_more |= len(similar) == amount
+            rows |= similar
+        if missing := ids - rows.keys():
+            rows |= store.get(missing)
+        comparable = (row for row in rows.values() if row.embedder == self.embedder)
+        self.by_meaning += rank_by_cosine(comparable, self.vector)
 
     async def confirm(self, engine: AsyncEngine) -> bool:
         """Adds the best candidates that are not forgotten, superseded or expired to `found`.
@@ -71,7 +100,7 @@ class MemorySearch:
         first = min(self.limit, calls.PAGE)  # mostly all are valid, and no others need decoding
         later = chunks(ranked[first:], min(self.limit + self._extra // 6, calls.PAGE))
         for rows in filter(None, (ranked[:first], *later)):
-            entries = [stored.entry for stored in read_stored(rows)]
+            entries = [stored.entry for stored in read_stored(rows) if self._accepts(stored.entry)]
             missing = self.limit - len(self.found)
             try:
                 valid = await engine.run(

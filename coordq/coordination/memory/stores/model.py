@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -11,6 +11,8 @@ COLUMNS: Final = (
     "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
 )
 """The fields of a row before its vector, in their order, as both stores name them in SQL."""
+PASSAGES_MAX: Final = 32
+"""The most vectors of one row."""
 TOMBSTONE_US: Final = 30 * 86_400 * 1_000_000
 """How long a store refuses old versions of a forgotten row. Versions are times in microseconds."""
 
@@ -32,7 +34,7 @@ class MemoryRow:
     record: str = ""
     embedder: str = ""
     vector: bytes = b""
-    """See `pack_vector`. It is only compared with vectors of the same embedder."""
+    """One for each passage; see `pack_vector`. Only those of one embedder are compared."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,7 @@ class RowFilter:
     tags: tuple[str, ...] = ()
     min_importance: float = 0.0
     min_agreement: float | None = None
+    without_tags: tuple[str, ...] = ()
     with_hidden: bool = False
 
 
@@ -99,22 +102,42 @@ class MemoryStoreProtocol(Protocol):
         """Closes the connection; the next call opens a new one."""
 
 
-def rank_by_cosine(rows: Collection[MemoryRow], query: Any) -> list[tuple[MemoryRow, float]]:
-    """Rows with their exact cosines to an unpacked vector, best first; not the damaged ones."""
+def rank_by_cosine(rows: Iterable[MemoryRow], query: bytes) -> list[tuple[MemoryRow, float]]:
+    """Rows with the best cosine of their vectors to any of a question, best first.
+
+    Rows whose vector is missing, zero or damaged are left out.
+    """
     import numpy as np
 
-    matrix = unpack_vector(b"".join(row.vector for row in rows)).reshape(len(rows), len(query))
-    scored = zip(rows, np.vecdot(matrix, query).tolist(), strict=True)
-    valid = [hit for hit in scored if math.isfinite(hit[1])]
+    asked = unpack_vector(query).reshape(len(split_vector(query)), 1, -1)
+    size = asked.shape[-1]
+    usable = [row for row in rows if any(row.vector) and len(row.vector) % (4 * size) == 0]
+    matrix = unpack_vector(b"".join(row.vector for row in usable)).reshape(-1, size)
+    starts = np.cumsum([0, *(len(row.vector) // (4 * size) for row in usable)])[:-1]
+    best = np.maximum.reduceat(np.vecdot(matrix, asked).max(axis=0), starts)
+    valid = [hit for hit in zip(usable, best.tolist(), strict=True) if math.isfinite(hit[1])]
     return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))
 
 
-def pack_vector(vector: Any) -> bytes:
-    """A vector scaled to length 1, as little-endian float32."""
+def pack_vector(vectors: Any) -> bytes:
+    """One or more vectors, each scaled to length 1, as little-endian float32.
+
+    Zero vectors are left out, unless all are zero: then one remains.
+    """
     import numpy as np
 
-    numbers = np.asarray(vector, dtype=np.float64)
-    return bytes((numbers / (np.linalg.norm(numbers) or 1.0)).astype("<f4").tobytes())
+    matrix = np.atleast_2d(np.asarray(vectors, dtype=np.float64))
+    kept = matrix[matrix.any(axis=1)]
+    scaled = kept / np.linalg.norm(kept, axis=1, keepdims=True)
+    return bytes(scaled.astype("<f4").tobytes()) or bytes(4 * matrix.shape[1])
+
+
+def split_vector(packed: bytes) -> list[bytes]:
+    """The vectors that were packed together. Each has length 1, so the squares count them."""
+    numbers = unpack_vector(packed)
+    count = round(float(numbers @ numbers)) if (abs(numbers) <= 1).all() else 1
+    size = len(packed) // count if count and len(numbers) % count == 0 else len(packed)
+    return [packed[at : at + size] for at in range(0, len(packed), size or 1)]
 
 
 def unpack_vector(packed: bytes) -> Any:

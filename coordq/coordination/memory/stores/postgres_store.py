@@ -23,10 +23,12 @@ from coordq.base import clock
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
+    PASSAGES_MAX,
     TOMBSTONE_US,
     MemoryRow,
     RowFilter,
     rank_by_cosine,
+    split_vector,
     unpack_vector,
 )
 from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
@@ -42,40 +44,54 @@ _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext(%s))"
 _DEFAULTS: Final = {"connect_timeout": 3, "application_name": "coordq", "client_encoding": "utf8"}
 
 # Texts are bytea, because text cannot hold NUL. The built-in `english` would drop "not" and "down".
+# Words are an array, because a tsvector holds at most 1 MB.
 _SCHEMA: Final = """
 CREATE EXTENSION IF NOT EXISTS vector;
 CREATE SCHEMA IF NOT EXISTS {s};
 CREATE TEXT SEARCH DICTIONARY {s}.stems (TEMPLATE = snowball, LANGUAGE = english);
-CREATE TEXT SEARCH CONFIGURATION {s}.terms (COPY = simple);
-ALTER TEXT SEARCH CONFIGURATION {s}.terms ALTER MAPPING FOR asciiword WITH {s}.stems;
 CREATE TABLE {s}.entries (
     id text COLLATE "C" PRIMARY KEY, version bigint NOT NULL, type text, scope text, namespace text,
-    tags text[] NOT NULL, importance float8, agreement float8, hidden boolean, words tsvector,
-    text bytea NOT NULL, record bytea NOT NULL, embedder text NOT NULL DEFAULT '');
+    tags text[] NOT NULL, importance float8, agreement float8, hidden boolean,
+    words text[] COLLATE "C", text bytea NOT NULL, record bytea NOT NULL,
+    embedder text NOT NULL DEFAULT '');
 CREATE INDEX ON {s}.entries USING gin (words) WITH (fastupdate = off);
 CREATE INDEX ON {s}.entries (version);
 CREATE INDEX ON {s}.entries (embedder);
 CREATE TABLE {s}.vectors (
-    id text COLLATE "C" PRIMARY KEY REFERENCES {s}.entries ON DELETE CASCADE,
-    dimensions int NOT NULL, embedding vector NOT NULL);
+    id text COLLATE "C" REFERENCES {s}.entries ON DELETE CASCADE, passage int,
+    dimensions int NOT NULL, embedding vector NOT NULL, PRIMARY KEY (id, passage));
 CREATE TABLE {s}.tombstones (id text PRIMARY KEY, version bigint NOT NULL);
 CREATE INDEX ON {s}.tombstones (version);
 CREATE TABLE {s}.store AS SELECT left(md5(gen_random_uuid()::text), 16) AS identity;
 """
 _WITHOUT_VECTOR: Final = f"SELECT {COLUMNS}, ''::text, NULL::bytea FROM {{s}}.entries WHERE "
 _SELECT: Final = f"""
-SELECT {COLUMNS},
-    embedder, (SELECT vector_send(embedding) FROM {{s}}.vectors v WHERE v.id = e.id)
+SELECT {COLUMNS}, embedder,
+    (SELECT string_agg(substr(vector_send(embedding), 5), '' ORDER BY passage)
+    FROM {{s}}.vectors v WHERE v.id = e.id)
 FROM {{s}}.entries e WHERE """
-_UPSERT: Final = """
-INSERT INTO {s}.entries VALUES
-    (%s, %s, %s, %s, %s, %s, %s, %s, %s, to_tsvector('{s}.terms', %s), %s, %s)
+_STEMS: Final = """
+SELECT DISTINCT (ts_lexize('{s}.stems', term))[1] COLLATE "C" AS stem
+FROM unnest(string_to_array(%s, ' ')) term"""
+_UPSERT: Final = f"""
+INSERT INTO {{s}}.entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, ARRAY({_STEMS}), %s, %s)
 ON CONFLICT (id) DO UPDATE SET
     (version, type, scope, namespace, tags, importance, agreement, hidden, words, text, record) =
     (excluded.version, excluded.type, excluded.scope, excluded.namespace, excluded.tags,
     excluded.importance, excluded.agreement, excluded.hidden, excluded.words, excluded.text,
     excluded.record)"""
-_HAS_TERM: Final = "words @@ plainto_tsquery('{s}.terms', %s)"
+_MATCH: Final = f"""
+WITH counts AS MATERIALIZED (
+    SELECT stem, (SELECT count(*) FROM
+        (SELECT FROM {{s}}.entries WHERE words @> ARRAY[stem] LIMIT {_COUNTED_MAX}) few) AS found
+    FROM ({_STEMS}) stems),
+weights AS (
+    SELECT stem, ln(1 + 2 * max(found) OVER () / (found + 0.5)::float8) AS weight FROM counts)
+SELECT id, sum(weight) / ln(20 + length) FROM weights, LATERAL
+    (SELECT id, version, cardinality(words) AS length FROM {{s}}.entries
+    WHERE words @> ARRAY[stem] AND <condition> OFFSET 0) hits
+GROUP BY id, version, length ORDER BY 2 DESC, version DESC LIMIT %s"""
+"""OFFSET 0 makes Postgres ask the index once for each term, however many the question has."""
 
 
 class _PackedVector(bytes):
@@ -168,12 +184,10 @@ class PostgresStore:
     def nearest(
         self, vector: bytes, embedder: str, where: RowFilter, limit: int
     ) -> list[tuple[MemoryRow, float]]:
-        query = unpack_vector(vector)
-        if not query.any():
+        if not any(vector):
             return []
-        return rank_by_cosine(
-            self._run(lambda db: _nearest(db, vector, embedder, where, limit)), query
-        )
+        rows = self._run(lambda db: _nearest(db, vector, embedder, where, limit))
+        return rank_by_cosine(rows, vector)
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not
@@ -302,17 +316,17 @@ def _set_vectors(db: _PostgresConnection, embedder: str, vectors: Mapping[str, b
     db.query("DELETE FROM {s}.vectors WHERE id = ANY(%s)", ids)
     update = "UPDATE {s}.entries SET embedder = %s WHERE id = ANY(%s) RETURNING id"
     rows = [
-        (row_id, len(vectors[row_id]) // 4, _PackedVector(vectors[row_id]))
+        (row_id, passage, len(vector) // 4, _PackedVector(vector))
         for (row_id,) in db.query(update, embedder, ids)
-        if vectors[row_id]
+        for passage, vector in enumerate(split_vector(vectors[row_id]))
     ]
-    for size in {row[1] for row in rows if row[1] <= INDEXED_DIMENSIONS_MAX}:
+    for size in {row[2] for row in rows if row[2] <= INDEXED_DIMENSIONS_MAX}:
         if not db.query(f"SELECT to_regclass('{{s}}.nearest_{size}')")[0][0]:
             db.query(
                 f"CREATE INDEX nearest_{size} ON {{s}}.vectors USING hnsw "
                 f"((embedding::halfvec({size})) halfvec_ip_ops) WHERE dimensions = {size}"
             )
-    db.repeat("INSERT INTO {s}.vectors VALUES (%s, %s, %b)", rows)
+    db.repeat("INSERT INTO {s}.vectors VALUES (%s, %s, %s, %b)", rows)
 
 
 def _forget(db: _PostgresConnection, versions: Mapping[str, int]) -> None:
@@ -330,21 +344,9 @@ def _match(
     db: _PostgresConnection, terms: list[str], where: RowFilter, limit: int
 ) -> list[tuple[MemoryRow, float]]:
     """Weighs terms by their inverse document frequency, which `ts_rank` ignores."""
-    if not terms:
-        return []
     db.query("SET LOCAL enable_seqscan = off")
-    count = f"(SELECT count(*) FROM (SELECT FROM {{s}}.entries WHERE {_HAS_TERM} LIMIT %s) few)"
-    counted = [value for term in terms for value in (term, _COUNTED_MAX)]
-    (counts,) = db.query(f"SELECT {', '.join([count] * len(terms))}", *counted)
-    weights = [math.log(1 + 2 * max(counts) / (found + 0.5)) for found in counts]
-    score = " + ".join(f"{weight}::float8 * ({_HAS_TERM})::int" for weight in weights)
     condition, values = _condition(where)
-    scores = db.query(
-        f"SELECT id, ({score}) / ln(20 + length(words)) FROM {{s}}.entries "
-        f"WHERE ({' OR '.join([_HAS_TERM] * len(terms))}) AND {condition} "
-        "ORDER BY 2 DESC, version DESC LIMIT %s",
-        *(*terms, *terms, *values, limit),
-    )
+    scores = db.query(_MATCH.replace("<condition>", condition), " ".join(terms), *values, limit)
     ids = [found[0] for found in scores]
     rows = {row.id: row for row in _rows(db, "id = ANY(%s)", ids, select=_WITHOUT_VECTOR)}
     return [(rows[row_id], found) for row_id, found in scores]
@@ -357,16 +359,18 @@ def _nearest(
     size = len(vector) // 4
     condition, values = _condition(where)
     db.query("SET LOCAL hnsw.iterative_scan = relaxed_order; SET LOCAL hnsw.ef_search = 100")
-    for kind in (f"halfvec({size})", "vector"):
+    indexed, passages = f"halfvec({size})", limit * PASSAGES_MAX
+    for kind, amount in ((indexed, limit + limit // 2), (indexed, 8 * limit), ("vector", passages)):
         found = db.query(
             "SELECT id FROM {s}.vectors JOIN {s}.entries USING (id) "
             f"WHERE dimensions = {size} AND embedder = %s AND {condition} "
             f"ORDER BY embedding::{kind} <#> %b::vector::{kind} LIMIT %s",
-            *(embedder, *values, _PackedVector(vector), limit),
+            *(embedder, *values, _PackedVector(vector), amount),
         )
-        if len(found) == limit:
+        ids = list(dict.fromkeys(row_id for (row_id,) in found))  # a row may have many passages
+        if len(ids) >= limit:
             break
-    return _rows(db, "id = ANY(%s)", [row_id for (row_id,) in found])
+    return _rows(db, "id = ANY(%s)", ids[:limit])
 
 
 def _rows(
@@ -377,7 +381,7 @@ def _rows(
         fields = list(found)
         fields[2], fields[10] = (fields[at].decode(errors="replace") for at in (2, 10))
         fields[6] = tuple(fields[6])
-        fields[12] = unpack_vector(fields[12][4:]).byteswap().tobytes() if fields[12] else b""
+        fields[12] = unpack_vector(fields[12]).byteswap().tobytes() if fields[12] else b""
         rows.append(MemoryRow(*fields))
     return rows
 
@@ -390,6 +394,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("type = ANY(%s)", list(where.types) or None),
         ("scope = ANY(%s)", list(where.scopes) or None),
         ("tags @> %s", list(where.tags) or None),
+        ("NOT tags && %s", list(where.without_tags) or None),
     ]
     used = [part for part in parts if part[1] is not None]
     shown = "1 = 1" if where.with_hidden else "NOT hidden"

@@ -153,15 +153,14 @@ class SQLiteStore:
     def nearest(
         self, vector: bytes, embedder: str, where: RowFilter, limit: int
     ) -> list[tuple[MemoryRow, float]]:
-        query = unpack_vector(vector)
-        if not query.any():
+        if not any(vector):
             return []
         with self._transaction() as db:
             cache = self._current_cache(db, embedder, len(vector))
             wanted = limit + 10  # the cache only estimates
             keys = _nearest_matching_keys(db, cache.estimate(vector), where, wanted)
             rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
-        return rank_by_cosine(rows, query)[:limit]
+        return rank_by_cosine(rows, vector)[:limit]
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         with self._transaction() as db:  # two ranges use the index, != would not
@@ -213,11 +212,12 @@ class SQLiteStore:
     def _current_cache(self, db: sqlite3.Connection, embedder: str, size: int) -> VectorCache:
         """Reads the vectors that any process has added; starts anew when half are deleted."""
         (rows,) = db.execute("SELECT count(*) FROM entries").fetchone()
-        if self._cache.kind != (embedder, size) or len(self._cache) > 2 * rows + BLOCK:
+        if self._cache.kind != (embedder, size) or self._cache.rows > 2 * rows + BLOCK:
             self._cache = VectorCache(embedder, size)
         added = db.execute(
             "SELECT key, vector FROM vectors CROSS JOIN entries ON key = vector_key WHERE key > ? "
-            "AND embedder = ? AND typeof(vector) = 'blob' AND length(vector) = ? ORDER BY key",
+            "AND embedder = ? AND typeof(vector) = 'blob' AND vector > x'' "
+            "AND length(vector) % ? = 0 ORDER BY key",
             [self._cache.last_key, embedder, size],
         )
         while block := added.fetchmany(BLOCK):
@@ -347,6 +347,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         (f"type {_IN}", json.dumps(where.types) if where.types else None),
         (f"scope {_IN}", json.dumps(where.scopes) if where.scopes else None),
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
+        *(("NOT instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.without_tags),
     ]
     used = [part for part in parts if part[1] is not None]
     shown = "1 = 1" if where.with_hidden else "NOT hidden"
@@ -384,40 +385,39 @@ class VectorCache:
     def __init__(self, embedder: str = "", size: int = 0) -> None:
         self.kind = (embedder, size)
         self.last_key = 0
+        self.rows = 0
+        """How many rows were added, with those that the store has deleted since."""
         self._blocks: list[tuple[Any, ...]] = []
 
-    def __len__(self) -> int:
-        """The number of vectors, with those that the store has deleted since."""
-        return sum(len(block[0]) for block in self._blocks)
-
     def extend(self, vectors: list[tuple[int, bytes]]) -> None:
-        """Adds up to BLOCK packed vectors with their keys, which ascend."""
+        """Adds the packed vectors of up to BLOCK rows with their keys, which ascend."""
         import numpy as np
 
         keys, packed = zip(*vectors, strict=True)
-        matrix = unpack_vector(b"".join(packed)).reshape(len(keys), -1)
+        matrix = unpack_vector(b"".join(packed)).reshape(-1, self.kind[1] // 4)
+        owners = np.repeat(keys, [len(one) // self.kind[1] for one in packed])
         matrix = np.where(np.isfinite(matrix), matrix, 0)
         scales = np.maximum(np.abs(matrix).max(axis=1), 1e-9) / 127
         numbers = np.rint(matrix / scales[:, None]).astype(np.int8)
-        block: tuple[Any, ...] = (np.array(keys), numbers, scales)
-        if self._blocks and len(self._blocks[-1][0]) + len(keys) <= BLOCK:
+        block: tuple[Any, ...] = (owners, numbers, scales)
+        if self._blocks and len(self._blocks[-1][0]) + len(owners) <= BLOCK:
             block = tuple(map(np.concatenate, zip(self._blocks.pop(), block, strict=True)))
         self._blocks.append(block)
-        self.last_key = keys[-1]
+        self.last_key, self.rows = keys[-1], self.rows + len(keys)
 
     def estimate(self, vector: bytes) -> CosineEstimates:
-        """Compares a packed vector with all."""
+        """Compares a packed vector with all. A row with several vectors gets its best cosine."""
         import numpy as np
 
         if not self._blocks:
             return CosineEstimates(np.empty(0, np.int64), np.empty(0, np.float32))
         query = unpack_vector(vector)
         keys, blocks, scales = zip(*self._blocks, strict=True)
-        floats, products = np.empty((BLOCK, len(query)), np.float32), []
+        floats, products = np.empty((max(map(len, blocks)), len(query)), np.float32), []
         for numbers in blocks:
             block = floats[: len(numbers)]
             np.copyto(block, numbers)
             products.append(np.vecdot(block, query))
-        return CosineEstimates(
-            np.concatenate(keys), np.concatenate(products) * np.concatenate(scales)
-        )
+        owners, cosines = np.concatenate(keys), np.concatenate(products) * np.concatenate(scales)
+        starts = np.flatnonzero(np.diff(owners, prepend=0))
+        return CosineEstimates(owners[starts], np.maximum.reduceat(cosines, starts))

@@ -1,6 +1,6 @@
 """Splits texts into the terms of full-text search, in the same way for all stores.
 
-A term has only letters and digits, so that no text is ever read as the syntax of a query.
+A term has only letters, their marks and digits, so that no text is read as the syntax of a query.
 """
 
 from __future__ import annotations
@@ -12,43 +12,50 @@ from typing import Final
 from coordq.base.tokenizer import STOP_WORDS
 from coordq.coordination.memory.stores.model import MemoryRow
 
-INDEXED_MAX: Final = 150_000
-"""Characters of different terms that are indexed for a row: a tsvector has at most 1 MB."""
-QUERY_TERMS_MAX: Final = 32
 TERM_MAX: Final = 100
 """Characters of a term. A longer word is several terms."""
-_TERM: Final = re.compile(rf"[^\W_]{{1,{TERM_MAX}}}")
+_TERM: Final = re.compile(rf"\S{{1,{TERM_MAX}}}")
 _ASCII_TERMS: Final = bytes(byte if chr(byte).isalnum() else 32 for byte in range(256)).lower()
 """For `bytes.translate`: lower case, and a space for all but letters and digits."""
-_ACCENTS: Final = re.compile(r"[\u0300-\u036f]")
-_UNSPACED: Final = re.compile(r"[\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]+")
-"""Thai, Japanese, Chinese and Korean are indexed as pairs of characters, as by Lucene."""
+_ACCENTS: Final = re.compile(
+    r"[\u0300-\u036f\u0640\u064b-\u065f\u0670\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
+)
+"""Accents, the optional vowel signs of Arabic and Hebrew, and variation selectors."""
+_SYLLABLES: Final = r"\u3005-\u3007\u3400-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
+_SYLLABLE: Final = re.compile(f"[{_SYLLABLES}]")
+"""A Chinese character or a Korean syllable, which may be a word on its own."""
+_UNSPACED: Final = re.compile(rf"[\u0e00-\u109f\u1780-\u17ff\u3040-\u30ff{_SYLLABLES}]+")
+"""These, and Thai, Lao, Tibetan, Burmese, Khmer and kana are indexed in pairs, as by Lucene."""
 
 
 def indexed_terms(row: MemoryRow) -> str:
     """The terms of a row's tags and text, separated by spaces."""
-    terms = _split(" ".join((*row.tags, row.text)))
-    joined = " ".join(terms)
-    return joined if len(joined) <= INDEXED_MAX else " ".join(dict.fromkeys(terms))[:INDEXED_MAX]
+    return " ".join(split_terms(" ".join((*row.tags, row.text))))
 
 
 def query_terms(text: str) -> list[str]:
     """The different terms of a question; stop words only if it has no others."""
-    terms = list(dict.fromkeys(_split(text)))
-    return ([term for term in terms if term not in STOP_WORDS] or terms)[:QUERY_TERMS_MAX]
+    terms = list(dict.fromkeys(split_terms(text)))
+    return [term for term in terms if term not in STOP_WORDS] or terms
 
 
-def _split(text: str) -> list[str]:
-    if text.isascii():  # quicker than the expression, and a search splits each candidate
-        terms = text.encode().translate(_ASCII_TERMS).decode().split()
-        if max(map(len, terms), default=0) <= TERM_MAX:
-            return terms
-    else:
-        plain = _ACCENTS.sub("", unicodedata.normalize("NFKD", text))
-        text = _UNSPACED.sub(_pairs, unicodedata.normalize("NFC", plain))
-    return _TERM.findall(text.casefold())
+def split_terms(text: str) -> list[str]:
+    """All terms of a text in lower case."""
+    if text.isascii():  # quicker than the rest, and a search splits each candidate
+        return _TERM.findall(text.encode().translate(_ASCII_TERMS).decode())
+    text = fold(text)
+    gaps = {ord(one): " " for one in set(text) if unicodedata.category(one)[0] not in "LMN"}
+    return _TERM.findall(_UNSPACED.sub(_pairs, text.translate(gaps)))
+
+
+def fold(text: str) -> str:
+    """A text without differences in case, width and accents."""
+    if not text.isascii():
+        text = unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text)))
+    return text.casefold()
 
 
 def _pairs(found: re.Match[str]) -> str:
     run = found.group()
-    return f" {' '.join(run[at : at + 2] for at in range(max(1, len(run) - 1)))} "
+    pairs = (run[at : at + 2] for at in range(len(run) - 1))
+    return f" {' '.join((*pairs, *_SYLLABLE.findall(run))) or run} "

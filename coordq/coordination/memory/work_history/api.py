@@ -7,7 +7,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable
-from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
@@ -17,6 +17,7 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry
+from coordq.coordination.memory.search.steps import MemorySearch
 from coordq.coordination.memory.work_history import recorder_settings, task_summaries
 from coordq.coordination.memory.work_history.model import (
     FLEET_EVENT_TAG,
@@ -38,7 +39,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import CoordqError, ReadOnly, RedisFull
+from coordq.errors import CoordqError
 from coordq.fleet.agents import track_record_cache
 from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
 from coordq.fleet.agents.selection import update_directory
@@ -51,8 +52,7 @@ from coordq.work.tasks.progress import parse_progress
 if TYPE_CHECKING:
     from coordq.coordination.memory.api import AsyncMemoryAPI
 
-_LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_consensus")
-_CANDIDATES: Final = 50
+_SOLUTIONS_MAX: Final = 50
 RUNNING_MAX: Final = 10_000
 """How many running tasks are read to find those of one agent."""
 ENDED_MAX: Final = 200
@@ -209,23 +209,18 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         It leaves out `working` entries, the events of rules and the traces of failed attempts.
         """
         validation.check_text("blocker", blocker)
-        whole("limit", limit, 1, _CANDIDATES)
-        helpful: dict[str, MemoryEntry] = {}
-        # Many failures of one kind can push its solution out of the first search.
-        for types in (("episodic", *_LESSON_TYPES), _LESSON_TYPES):
-            found = await self._memory.search(blocker, types, limit=_CANDIDATES, count_use=False)
-            helpful |= {
-                entry.id: entry
-                for entry in found
-                if not {TASK_EVENT_TAG, FLEET_EVENT_TAG} & set(entry.tags)
-                and entry.data.get("success") is not False
-            }
-            if len(helpful) >= limit or len(found) < _CANDIDATES:
-                break
-        best = list(helpful.values())[:limit]
-        with suppress(RedisFull, ReadOnly):
-            return await self._engine.run(calls.use(best, limit, count=True)) if best else []
-        return best
+        whole("limit", limit, 1, _SOLUTIONS_MAX)
+        memory, types = self._memory, tuple(one for one in validation.TYPES if one != "working")
+        events = (TASK_EVENT_TAG, FLEET_EVENT_TAG)
+        where = replace(memory._filter((), None), types=types, without_tags=events)  # noqa: SLF001 - our subclass
+        search = MemorySearch(
+            blocker,
+            where,
+            limit,
+            validation.TIERS,
+            accepts=lambda entry: entry.data.get("success") is not False,
+        )
+        return await memory._search(search)  # noqa: SLF001 - our subclass
 
     async def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
         """Returns the `solutions` of each blocker, for contexts and claims.

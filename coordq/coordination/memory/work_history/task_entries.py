@@ -7,9 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.ids import created_ms
-from coordq.base.tokenizer import STOP_WORDS, words
+from coordq.base.tokenizer import STOP_WORDS
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.records import trace_fields
+from coordq.coordination.memory.stores.terms import split_terms
 from coordq.coordination.memory.work_history.model import (
     EVENT_WORDING,
     FLEET_EVENT_TAG,
@@ -134,10 +135,10 @@ def merge_past_work(
     text: str, kept: list[MemoryEntry], ended: list[MemoryEntry]
 ) -> list[MemoryEntry]:
     """Returns each event once: those with more words of `text` first, then the latest."""
-    wanted = set(words(text)) - STOP_WORDS
+    wanted = set(split_terms(text)) - STOP_WORDS
 
     def shared(entry: MemoryEntry) -> int:
-        return len(wanted.intersection(words(f"{entry.content} {entry.author or ''}")))
+        return len(wanted.intersection(split_terms(f"{entry.content} {entry.author or ''}")))
 
     by_event = {
         f"{one.data.get('task_id', one.id)} {one.data.get('version')} {one.data.get('event')}": one

@@ -20,7 +20,12 @@ from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry, StoredEntry
 from coordq.coordination.memory.search.rows import read_stored, to_row
-from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtocol, unpack_vector
+from coordq.coordination.memory.stores.model import (
+    MemoryRow,
+    MemoryStoreProtocol,
+    split_vector,
+    unpack_vector,
+)
 from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
 from coordq.coordination.memory.tiers._sync.cold_tier import TOMBSTONE_MS, ColdTier
@@ -285,7 +290,7 @@ def _cold_row(_id: str, stored: StoredEntry) -> MemoryRow:
     if "\0" in "".join((row.id, row.type, row.scope, row.namespace, *row.tags)):
         raise ValueError("a name contains NUL")
     size = len(row.vector)
-    fits = 0 < size <= VECTOR_BYTES_MAX and size % 4 == 0 and "\0" not in row.embedder
-    if fits and (abs(unpack_vector(row.vector)) <= 1).all():
+    fits = size and size % 4 == 0 and len(split_vector(row.vector)[0]) <= VECTOR_BYTES_MAX
+    if fits and "\0" not in row.embedder and (abs(unpack_vector(row.vector)) <= 1).all():
         return row
     return replace(row, embedder="", vector=b"")

@@ -6,7 +6,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable
-from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
@@ -16,6 +16,7 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry
+from coordq.coordination.memory.search._sync.steps import MemorySearch
 from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history.model import (
@@ -38,7 +39,7 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import chunks
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError, ReadOnly, RedisFull
+from coordq.errors import CoordqError
 from coordq.fleet.agents._sync import track_record_cache
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
@@ -51,8 +52,7 @@ from coordq.work.tasks.progress import parse_progress
 if TYPE_CHECKING:
     from coordq.coordination.memory._sync.api import MemoryAPI
 
-_LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_consensus")
-_CANDIDATES: Final = 50
+_SOLUTIONS_MAX: Final = 50
 RUNNING_MAX: Final = 10_000
 """How many running tasks are read to find those of one agent."""
 ENDED_MAX: Final = 200
@@ -209,23 +209,18 @@ class WorkHistoryAPI(APIBase):
         It leaves out `working` entries, the events of rules and the traces of failed attempts.
         """
         validation.check_text("blocker", blocker)
-        whole("limit", limit, 1, _CANDIDATES)
-        helpful: dict[str, MemoryEntry] = {}
-        # Many failures of one kind can push its solution out of the first search.
-        for types in (("episodic", *_LESSON_TYPES), _LESSON_TYPES):
-            found = self._memory.search(blocker, types, limit=_CANDIDATES, count_use=False)
-            helpful |= {
-                entry.id: entry
-                for entry in found
-                if not {TASK_EVENT_TAG, FLEET_EVENT_TAG} & set(entry.tags)
-                and entry.data.get("success") is not False
-            }
-            if len(helpful) >= limit or len(found) < _CANDIDATES:
-                break
-        best = list(helpful.values())[:limit]
-        with suppress(RedisFull, ReadOnly):
-            return self._engine.run(calls.use(best, limit, count=True)) if best else []
-        return best
+        whole("limit", limit, 1, _SOLUTIONS_MAX)
+        memory, types = self._memory, tuple(one for one in validation.TYPES if one != "working")
+        events = (TASK_EVENT_TAG, FLEET_EVENT_TAG)
+        where = replace(memory._filter((), None), types=types, without_tags=events)  # noqa: SLF001 - our subclass
+        search = MemorySearch(
+            blocker,
+            where,
+            limit,
+            validation.TIERS,
+            accepts=lambda entry: entry.data.get("success") is not False,
+        )
+        return memory._search(search)  # noqa: SLF001 - our subclass
 
     def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
         """Returns the `solutions` of each blocker, for contexts and claims.
