@@ -13,7 +13,7 @@ PROMISES, _, INDEX = (
     (ROOT / "docs/explanation/guarantees.md").read_text().partition("### The tests of each promise")
 )
 ROWS = dict(re.findall(r"^\| (.+?) \| (`test_.+) \|$", INDEX, re.MULTILINE))
-NEEDS_MORE_THAN_PIP = re.compile(r"\(needs (etcd|Postgres|the model)\)")
+NEEDS_MORE_THAN_PIP = re.compile(r"\(needs (etcd|Postgres|the model|the SDK)\)")
 
 
 def named_tests(cell: str) -> set[str]:

@@ -27,6 +27,22 @@ def sides(one: replica.Replica) -> list[tuple[Any, ...]]:
     return [(c.kind, c.field, c.kept, c.kept_by, c.lost, c.lost_by) for c in one.conflicts()]
 
 
+def test_several_items_are_updated_in_one_edit_or_not_at_all() -> None:
+    """Others must not act on half of a change, such as an item without what it comes after."""
+    ada, bob = pair()
+    before = ada.plan.to_dict()
+    for wrong in ({"docs": {"titel": "x"}}, {"missing": None}, {"a b": {}}):
+        with pytest.raises(CoordqError):
+            ada.plan.update({"api": {"title": "API"}, **wrong})
+    assert ada.plan.to_dict() == before
+
+    ada.plan.update({"api": {"title": "API"}, "ship": {"after": ["api"]}, "docs": None})
+    exchange(ada, bob)
+
+    assert (bob.plan.ids(), bob.plan["ship"].after) == (["api", "ship"], ["api"])
+    assert len({bob.plan.history(item)[-1].edit for item in ("api", "ship", "docs")}) == 1
+
+
 def test_every_value_arrives_as_it_was_written() -> None:
     """That holds for deltas and snapshots, and no caller shares an object with the plan."""
     ada, bob = pair()
