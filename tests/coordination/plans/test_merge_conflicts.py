@@ -147,3 +147,37 @@ def test_a_cycle_is_a_conflict_until_it_is_broken(*, trimmed: bool) -> None:
     assert [one.conflicts() for one in team] == [[cycle]] * 3
     team[2].plan["a"].update(after=None)
     assert not team[2].conflicts()
+
+
+def test_each_item_of_an_edit_is_repeated_by_its_own_incarnation() -> None:
+    """A trim neither loses the later items of `update`, nor lets an addition vouch for them."""
+    ada, bob = pair()
+    ada.plan.update({"a": {}, "b": {}})
+    exchange(ada, bob)
+    ada.plan.remove("docs")
+    ada.plan.add("docs")
+    bob.plan.update({"a": {"status": "done"}, "b": {"status": "done"}})
+    bob.plan.update({"new": {}, "docs": {"status": "done"}})
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert {one.id for one in ada.plan if one.status == "done"} == {"a", "b"}
+    assert [(one.item, one.lost) for one in ada.conflicts()] == [("docs", "done")]
+
+
+@pytest.mark.parametrize("writer", ["task:1", "ada"])
+def test_an_item_that_is_replaced_during_a_trim_is_not_mixed_with_the_old_one(writer: str) -> None:
+    """The outcome of the old run does not stop the replacement. An agent's edit stops all of it."""
+    ada, bob = pair()
+    with ada.acting_as(writer):
+        ada.plan["docs"].update(status="done")
+    bob.plan.remove("docs")
+    bob.plan.add("docs", task="rewrite")
+    bob.plan["docs"].update(priority="high")
+    expected = (ada if writer == "ada" else bob).plan["docs"].to_dict()
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert ada.plan["docs"].to_dict() == expected
+    reported = [one.field for one in ada.conflicts()]
+    assert reported == (["exists", "task", "priority"] if writer == "ada" else [])

@@ -151,6 +151,13 @@ class ItemState:
         copy.counters, copy.text, copy._hash = self.counters.copy(), self.text, self._hash
         return copy
 
+    def without_run(self) -> ItemState:
+        """A state with the same values, except for those that were copied from a task or flow."""
+        copy, writes = self.copy_values(), self.registers.items()
+        copy.registers = {field: one for field, one in writes if not one.by.startswith("task:")}
+        copy._hash = None  # noqa: SLF001 - our own class
+        return copy
+
     def set_text(self, text: str) -> None:
         """Takes the description as loro has merged it."""
         self.text, self._hash = text, None

@@ -18,8 +18,8 @@ class OwnEdit:
     edit: PlanEdit
     found: list[str | None]
     """For each write, the `precondition` at the time."""
-    added_by: tuple[str, ...]
-    """The incarnation of the item that it has edited; an edit changes only one item."""
+    added_by: dict[str, tuple[str, ...]]
+    """The incarnation of each item that it has edited."""
     first_texts: Clock
     """What `PlanGeneration.first_texts` has added to the document for it."""
     serial: int
@@ -36,7 +36,7 @@ def precondition(state: ItemState, write: FieldWrite) -> str | None:
     if not state.exists or write.field.startswith("reads."):
         return None
     if write.removes_item:
-        return f"{state.content_hash():x}"
+        return f"{state.without_run().content_hash():x}"
     if write.field == "description" and write.action != "conflict":
         appends = write.action == "splice" and all(start is None for start, _, _ in write.value)
         return hash_of(state.text) if state.text and not appends else None
@@ -50,22 +50,30 @@ def is_forgotten(generation: PlanGeneration, own: OwnEdit) -> bool:
     return not listed and own.sent_in is not None and own.sent_in <= generation.base.forgotten
 
 
-def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
-    """The edit for a new generation: each write as it was, or a conflict in its place."""
+def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) -> PlanEdit:
+    """The edit for a new generation: each write as it was, or a conflict in its place.
+
+    not_removed: gains the items whose removal became a conflict. They cannot be added again.
+    """
     writes = []
     uncertain = is_forgotten(generation, own)
-    added = not uncertain and any(write.adds_item for write in own.edit.writes)
+    added = {write.item for write in own.edit.writes if write.adds_item} - not_removed
     for write, found in zip(own.edit.writes, own.found, strict=True):
         state = generation.item(write.item)
-        is_same = added or "/" in write.item or any(one in state.added_by for one in own.added_by)
+        is_same = (write.item in added and not uncertain) or "/" in write.item
+        is_same = is_same or any(one in state.added_by for one in own.added_by[write.item])
         unchanged = is_same and not uncertain and precondition(state, write) == found
         if write.field == "description" and state.has(write):
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
             writes.append(state.describe(write.action, write.value))
+        elif write.adds_item and write.item in not_removed:
+            continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:
             writes.append(write)
         elif not write.field.startswith("reads."):
+            if write.removes_item:
+                not_removed.add(write.item)
             whole_item = write.removes_item or not (state.exists and is_same)
             sides = {
                 "kept": shortened(state.value(write.field)) if state.exists else None,

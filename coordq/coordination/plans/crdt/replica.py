@@ -200,7 +200,7 @@ class Replica:
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation
         found = [precondition(generation.item(write.item), write) for write in edit.writes]
-        added_by = tuple(generation.item(edit.writes[0].item).added_by) if edit.writes else ()
+        added_by = {one.item: tuple(generation.item(one.item).added_by) for one in edit.writes}
         texts: Clock = {}
         for clock, delta in generation.first_texts(edit):
             self.merge([delta])
@@ -314,9 +314,10 @@ class Replica:
         self._acknowledged.clear()
         self._unsent.clear()
         size, merged = sum(own.size for own in edits), len(new.log)
+        not_removed: set[str] = set()
         for own in edits:
             if not new.has_edit(own.edit.id):
-                edit = repeated(new, own)
+                edit = repeated(new, own, not_removed)
                 self._commit(edit, edit.text())
             elif size <= RECENT_BYTES:
                 self._acknowledged.append(own)
