@@ -9,7 +9,7 @@ import struct
 import sys
 from random import Random
 
-from tests.coordination.plans.replicas import exchange, new_replica, pair, send
+from tests.coordination.plans.replicas import new_replica, pair, send
 
 _PRIMES = 2654435761, 2246822519, 3266489917, 668265263, 374761393
 _MASK = 2**32 - 1
@@ -40,9 +40,6 @@ def loro_checksum(data: bytes) -> bytes:
 def attack(seed: int) -> int:
     """Returns whether the delta was refused. In both cases ada and bob must be able to go on."""
     random, (ada, bob), eve = Random(seed), pair(), new_replica("eve")
-    # A text's first characters have a peer that all share. Forging those is like using bob's peer.
-    ada.plan["docs"].text.append(".")
-    exchange(ada, bob)
     eve.merge([ada.full_delta()])
     eve.plan["docs"].update(status="x", title="one 2")
     if seed % 2:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coordq.coordination.plans.crdt.loro_document import first_text_peer
 from coordq.coordination.plans.crdt.replica import Replica
 from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
 
@@ -181,3 +182,28 @@ def test_an_item_that_is_replaced_during_a_trim_is_not_mixed_with_the_old_one(wr
     assert ada.plan["docs"].to_dict() == expected
     reported = [one.field for one in ada.conflicts()]
     assert reported == (["exists", "task", "priority"] if writer == "ada" else [])
+
+
+@pytest.mark.parametrize("forged", ["one", "one two threw", "one two three four"])
+def test_forged_first_characters_of_a_text_are_refused(forged: str) -> None:
+    """All replicas make them under one peer, so a wrong copy would take the right one's place."""
+    ada, bob = pair()
+    name = ada.generation.item("docs").text_write.write.text_name
+    body = ada.generation.document.first_text(name, forged, first_text_peer(name, "one two three"))
+
+    assert ada.merge([ada.generation.checksum(body) + body]) == 1
+    bob.plan["docs"].text.append("!")
+    exchange(ada, bob)
+    assert ada.plan["docs"].description == "one two three!"
+
+
+def test_long_first_characters_are_accepted() -> None:
+    """They may be split into several changes."""
+    ada, bob = pair()
+    text = "".join(f"{number}é😀" for number in range(15_000))
+    ada.plan["docs"].update(description=text)
+    ada.plan["docs"].text.append("!")
+    exchange(ada, bob)
+
+    assert not (late := new_replica("cy")).merge([bob.full_delta()])
+    assert late.plan["docs"].description == f"{text}!"

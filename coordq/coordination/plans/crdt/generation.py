@@ -9,9 +9,14 @@ from typing import Final, NamedTuple
 
 from coordq.base.untrusted_data import log_unreadable
 from coordq.coordination.plans.crdt.edit_order import compare_trimmed, extended_order
-from coordq.coordination.plans.crdt.edits import PlanEdit, hash_of, read_edit
+from coordq.coordination.plans.crdt.edits import PlanEdit, read_edit
 from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
-from coordq.coordination.plans.crdt.loro_document import Clock, EditPosition, LoroDocument
+from coordq.coordination.plans.crdt.loro_document import (
+    Clock,
+    EditPosition,
+    LoroDocument,
+    first_text_peer,
+)
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot
 from coordq.coordination.plans.model import PlanConflict
 from coordq.fleet.bus.causal.clock import CausalRelation
@@ -130,11 +135,11 @@ class PlanGeneration:
         They have to travel with the edit. The texts of the snapshot need none.
         """
         for write in edit.writes:
-            if write.action == "splice" and (name := write.text_name) not in self._spliced:
-                peer = int(hash_of(name), 16) // 2 + 1
-                if write.observed[0] and (text := self.item(write.item).text):
-                    body = self.document.first_text(name, text, peer)
-                    yield {peer: len(text)}, self.checksum(body) + body
+            is_first = write.action == "splice" and (name := write.text_name) not in self._spliced
+            if is_first and write.observed[0] and (text := self.item(write.item).text):
+                peer = first_text_peer(name, text)
+                body = self.document.first_text(name, text, peer)
+                yield {peer: len(text)}, self.checksum(body) + body
 
     def commit(self, edit: PlanEdit, text: str) -> None:
         """Makes a valid edit of this replica. text: its JSON."""

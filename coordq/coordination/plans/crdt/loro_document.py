@@ -14,6 +14,7 @@ from pydantic_core import from_json
 
 from coordq.coordination.plans.crdt import delta_cache
 from coordq.coordination.plans.crdt.delta_cache import Span
+from coordq.coordination.plans.crdt.edits import hash_of
 from coordq.errors import InvalidSetting, UnrecognizedData
 
 WAITING_MAX: Final = 10_000
@@ -24,6 +25,7 @@ _UPDATES_MODE: Final = b"\x00\x04"
 _LOG: Final = "e"
 _LOG_ID: Final = "cid:root-e:Map"
 _TEXT_ID: Final = "cid:root-t:"
+_REPLICA_PEER_MAX: Final = 2**63
 
 Clock = dict[int, int]
 """A vector clock: how many operations of each peer are included."""
@@ -71,10 +73,31 @@ def is_peer_blocked(error: UnrecognizedData) -> bool:
     return "Concurrent ops with the same peer id" in str(error)
 
 
+def first_text_peer(name: str, text: str) -> int:
+    """The peer of a text's first characters. It is their digest, so they cannot be forged."""
+    return _REPLICA_PEER_MAX + 1 + int(hash_of(name, text), 16) // 4
+
+
+def _check_first_text(peer: int, changes: list[dict[str, Any]]) -> None:
+    """Raises ValueError or KeyError unless the changes are those of `LoroDocument.first_text`."""
+    text, container = "", changes[0]["ops"][0]["container"]
+    for change in changes:
+        deps = [change["id"].replace(f"{len(text)}@", f"{len(text) - 1}@")] if text else []
+        found, wanted = [change["deps"], change["lamport"]], [deps, len(text)]
+        for one in change["ops"]:
+            found += one["container"], one["counter"], one["content"]["pos"]
+            wanted += container, len(text), len(text)
+            text += one["content"]["text"]
+        if found != wanted:
+            raise ValueError("a delta misplaces the first characters of a text")
+    if peer != first_text_peer(container.removeprefix(_TEXT_ID).removesuffix(":Text"), text):
+        raise ValueError("a delta changes the first characters of a text")
+
+
 class LoroDocument:
     """A loro document that starts from the result of `export_texts`. It is not thread-safe.
 
-    peer: above 0, and used by no other document. Every method may raise UnrecognizedData.
+    peer: 1 to 2**63, and used by no other document. Every method may raise UnrecognizedData.
     """
 
     def __init__(self, peer: int, texts: bytes = b"") -> None:
@@ -308,10 +331,12 @@ class LoroDocument:
         return ImportResult(sorted(edits + cached) if cached else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
-        edits, texts = [], set()
+        edits, texts, first_texts = [], set(), dict[int, list[Any]]()
         for change in log["changes"]:
             first, index = change["id"].split("@")
             peer, offset = int(log["peers"][int(index)]), change["lamport"] - int(first)
+            if peer > _REPLICA_PEER_MAX:
+                first_texts.setdefault(peer, []).append(change)
             for operation in change["ops"]:
                 container, counter = operation["container"], operation["counter"]
                 if container == _LOG_ID:
@@ -321,6 +346,8 @@ class LoroDocument:
                     texts.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
                 else:
                     raise ValueError("a delta changes something that is no part of a plan")
+        for peer, changes in first_texts.items():
+            _check_first_text(peer, changes)
         for name in texts:  # a forged text fails here, and is refused
             self.text(name)
         return ImportResult(sorted(edits), texts)
