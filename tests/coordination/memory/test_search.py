@@ -168,3 +168,15 @@ def test_words_and_meaning_are_as_good_as_the_better_of_both(redis_url: str, nam
     for place in ("first", "top five"):
         parts = (figures[f"{place}, {one}, %"] for one in ("plain cosine", "by words"))
         assert figures[f"{place}, by words and meaning, %"] >= max(parts)
+
+
+def test_an_embedder_may_yield_its_vectors_and_know_only_ascii(memory: MemoryAPI) -> None:
+    """The `embed` of a fastembed model is a generator. The fixed texts must not be refused."""
+
+    def narrow(given: Sequence[str]) -> Iterator[list[bool]]:
+        yield from animals([text.encode("ascii").decode() for text in given])
+
+    memory.add("dog")
+    memory.add("猫")
+
+    assert texts(memory.using(embedder=narrow).search("puppy")) == ["dog"]

@@ -35,7 +35,7 @@ LONG_TEXT: Final = 2000
 """Rows with more characters are embedded one by one, so that a deadline is not missed by much."""
 BYTES_MAX: Final = 1_000_000
 """No further rows are embedded for one call to Redis once their vectors have this size."""
-PROBES: Final = ("The deploy failed on Friday.", "Who pays for lunch?", "用户 42")
+PROBES: Final = ("The deploy failed on Friday.", "Who pays for lunch?", "Invoice 42")
 """Texts whose vectors identify a model, and show whether an embedder works at all."""
 _PASSAGE: Final = re.compile(
     rb"(?s).{1,500}\Z|.{250,498}(?:[.!?]\s|\n)|.{250,499}\s|.{1,500}(?![\x80-\xbf])"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from coordq.errors import CoordqError, InvalidSetting
@@ -98,6 +98,7 @@ def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = 
     if isinstance(embedder, LexicalEmbedder):  # its vectors are always valid
         return embedder.embed(texts)
     given = embedder.embed(list(texts))
+    given = list(given) if isinstance(given, Iterator) else given
     try:
         matrix = np.asarray(given, dtype=np.float32)
     except (TypeError, ValueError) as error:
