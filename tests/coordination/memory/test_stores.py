@@ -271,3 +271,11 @@ def test_a_frozen_postgres_ends_in_an_error(postgres: PostgresServer, namespace:
             os.kill(pid, signal.SIGCONT)
 
         assert list(store.get("a")) == ["a"]
+
+
+def test_a_single_kana_or_emoji_is_a_word(store: Store) -> None:
+    """A longer word is still not found by one of its kana."""
+    store.put([row("a", "右のめが痛い"), row("b", "launched🚀today")])
+
+    found = [ids(store.match(question, ALL, 5)) for question in ("め", "🚀", "あめ")]
+    assert found == [["a"], ["b"], []]

@@ -1,6 +1,7 @@
 """Splits texts into the terms of full-text search, in the same way for all stores.
 
-A term has only letters, their marks and digits, so that no text is read as the syntax of a query.
+A term has only letters, their marks and digits, or is one symbol such as an emoji. So no text is
+read as the syntax of a query.
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ _ACCENTS: Final = re.compile(
 _SYLLABLES: Final = r"\u3005-\u3007\u3400-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
 _SYLLABLE: Final = re.compile(f"[{_SYLLABLES}]")
 """A Chinese character or a Korean syllable, which may be a word on its own."""
+_KANA: Final = re.compile(r"[\u3040-\u30ff]")
+"""Rows have these singly too, for a question in which one stands alone."""
 _UNSPACED: Final = re.compile(rf"[\u0e00-\u109f\u1780-\u17ff\u3040-\u30ff{_SYLLABLES}]+")
 """These, and Thai, Lao, Tibetan, Burmese, Khmer and kana are indexed in pairs, as by Lucene."""
 
 
 def indexed_terms(row: MemoryRow) -> str:
     """The terms of a row's tags and text, separated by spaces."""
-    return " ".join(split_terms(" ".join((*row.tags, row.text))))
+    terms = " ".join(split_terms(" ".join((*row.tags, row.text))))
+    return terms if terms.isascii() else " ".join((terms, *sorted(set(_KANA.findall(terms)))))
 
 
 def query_terms(text: str) -> list[str]:
@@ -44,7 +48,9 @@ def split_terms(text: str) -> list[str]:
     if text.isascii():  # quicker than the rest, and a search splits each candidate
         return _TERM.findall(text.encode().translate(_ASCII_TERMS).decode())
     text = fold(text)
-    gaps = {ord(one): " " for one in set(text) if unicodedata.category(one)[0] not in "LMN"}
+    kinds = {one: unicodedata.category(one) for one in set(text)}
+    gaps = {ord(one): " " for one, kind in kinds.items() if kind[0] not in "LMN"}
+    gaps |= {ord(one): f" {one} " for one, kind in kinds.items() if kind == "So"}
     return _TERM.findall(_UNSPACED.sub(_pairs, text.translate(gaps)))
 
 
