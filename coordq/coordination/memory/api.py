@@ -483,19 +483,20 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         return await listing.read_page(self._engine, self._cold, where, after, limit)
 
     async def export(
-        self, scope: str | Iterable[str] = "*", *, all_namespaces: bool = False
+        self, scope: str | Iterable[str] | None = None, *, all_namespaces: bool = False
     ) -> AsyncIterator[str]:
         """Yields a line of JSON for each entry and each earlier version, for `import_`.
 
         A line ends with a newline, and has all fields of the entry except `tier` and `version`.
 
         Args:
-            scope: One or several; all by default.
+            scope: One or several. The default is all, but in a tenant's view only that tenant's.
             all_namespaces: Whether to export more than the namespace of this view.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
+        scope = scope or ("*" if self._tenant in {None, "*"} else "tenant")
         namespace = None if all_namespaces else self._memory_namespace
         where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
         await self._expire()

@@ -69,3 +69,13 @@ def test_claims_and_handlers_have_the_tenant_of_their_task(client: Client) -> No
         assert [one.task_id for one in task.memory.assignments(limit=1)] == [task.id]
     with InProcessWorker(client, agent):
         assert client.tasks.enqueue("recall", tenant="globex").result(60) == [ids[1]]
+
+
+def test_a_tenant_exports_its_own_entries(client: Client) -> None:
+    """A handler that answers a request for a customer's data must not hand out everybody's."""
+    for tenant in ("acme", "globex"):
+        client.memory.add(f"A secret of {tenant}", scope=f"tenant:{tenant}")
+
+    (line,) = client.memory.using(tenant="acme").export()
+    assert "of acme" in line
+    assert len(list(client.memory.export())) == 2
