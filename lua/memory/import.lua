@@ -3,7 +3,8 @@ memory/import: stores an exported entry with its times, counters and successor, 
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  lost        1 if the cold store lacks the text of the known entry, which is then replaced; else 0
+ARGV[1]  known       what happens to a known entry: 'replace' if the cold store lacks its text; 'supersede' if
+                     ARGV[7] and all its successors were just imported, so that no circle can arise; else 'keep'
 ARGV[2]  created_us  0 for now
 ARGV[3]  count       of its adds
 ARGV[4]  uses        by searches
@@ -25,7 +26,12 @@ local nonce, id = args[1], args[2]
 if memory.earlier_result(nonce) then return add_entry(args) end
 if expires_ms > 0 and expires_ms <= now then return { 'expired' } end
 local known = memory.live(id)
-if known and (ARGV[1] == '0' or known.bytes > 0) then return { 'known', known.tier } end
+if known and ARGV[1] == 'supersede' and known.superseded_by == '' and memory.live(ARGV[7]) then
+  known.superseded_by = ARGV[7]
+  memory.update(id, known)
+  memory.review(id, known)
+end
+if known and (ARGV[1] ~= 'replace' or known.bytes > 0) then return { 'known', known.tier } end
 if known then
   redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0) -- a full Redis refuses only the first write
   memory.delete(id)

@@ -114,10 +114,10 @@ def add(
     )
 
 
-def import_entry(entry: MemoryEntry, *, lost: bool = False) -> Call[AddedEntry | str]:
+def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | str]:
     """Stores an entry with its state. Else it returns "expired", or the tier of the known entry.
 
-    lost: replaces a known entry whose text is not in Redis. Raises Refused (memory-full).
+    known: "keep", "supersede" or "replace"; see the script. Raises Refused (memory-full).
     """
     added = add(entry)
 
@@ -125,7 +125,7 @@ def import_entry(entry: MemoryEntry, *, lost: bool = False) -> Call[AddedEntry |
         return reply[-1].decode() if reply[0] in {b"expired", b"known"} else added.read(reply)
 
     state = (entry.created_us, entry.count, entry.uses, entry.used_ms, entry.expires_ms or 0)
-    args = (int(lost), *state, entry.superseded_by or "", *added.args)
+    args = (known, *state, entry.superseded_by or "", *added.args)
     return Call("memory/import", SHARD, args, read_reply)
 
 

@@ -162,3 +162,19 @@ def test_a_bad_line_stops_the_whole_import(tiers: Tiers, line: Any, text: str) -
         tiers.memory.import_(['{"content": "good"}', "\n", line])
 
     assert (raised.value.code, tiers.memory.namespaces()) == ("invalid-memory-entry", {})
+
+
+@each_store
+def test_a_later_export_brings_its_corrections(tiers: Tiers) -> None:
+    """Else the old and the new version would both be current."""
+    memory = tiers.memory
+    first = memory.add("lives in Rome")
+    earlier = list(memory.export())
+    last = memory.supersede(memory.supersede(first.id, "lives in Bern").id, "lives in Oslo")
+    later = list(memory.export())
+    memory.forget(last.id)
+    memory.import_(earlier)
+    tiers.maintain(warm=0)
+
+    assert memory.import_(later) == {"imported": 2, "known": 1, "expired": 0}
+    assert list(tiers.found("lives")) == ["lives in Oslo"]

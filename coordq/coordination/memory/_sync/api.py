@@ -510,7 +510,8 @@ class MemoryAPI(WorkHistoryAPI):
         """Stores the entries of an `export`, each in the namespace that its line names.
 
         All lines are checked before the first is stored. Only `content` is required. Entries that
-        the memory has already are left as they are, so an import can be repeated.
+        the memory has already are left as they are, so an import can be repeated; but a later
+        version that is imported supersedes them.
 
         Returns:
             How many entries were `imported`, were `known` already, and have `expired`.
@@ -521,15 +522,19 @@ class MemoryAPI(WorkHistoryAPI):
         """
         counts = dict.fromkeys(("imported", "known", "expired"), 0)
         stored_as: dict[str | None, str | None] = {}
+        newer: set[str] = set()  # imported now, and so are all their successors
         for name, line in run_in_thread(lambda: json_lines.read(lines, self._memory_namespace)):
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
-            result = self._store(calls.import_entry(entry))
+            known = "supersede" if successor in newer else "keep"
+            result = self._store(calls.import_entry(entry, known))
+            if isinstance(result, AddedEntry) and (successor is None or successor in newer):
+                newer.add(entry.id)
             if result == "cold":
                 try:
                     self.get(entry.id)
                 except NotFound:  # its store was lost, and Redis has only its state
-                    result = self._store(calls.import_entry(entry, lost=True))
+                    result = self._store(calls.import_entry(entry, "replace"))
             stored_as[name] = successor if result == "expired" else entry.id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1
