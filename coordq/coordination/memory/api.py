@@ -33,8 +33,8 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.search.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search.warm_index import AsyncMemoryIndex
-from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
-from coordq.coordination.memory.tiers.cold_tier import ColdTier
+from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
+from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
@@ -301,6 +301,9 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
             search.vector = await run_in_thread(partial(embedder.embed_question, search.text))
+            if search.vector and not embedder.is_checked:
+                with suppress_errors("invalid-embedding"):
+                    await self._check_vectors()
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -332,11 +335,19 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         done: set[str] = set()
         if self._embedder.enabled:
             await run_in_thread(self._embedder.load)
+            await self._check_vectors()
             while ids := await self._embed_some() - done:
                 done |= ids
             while ids := await self._cold.embed_some(self._embedder) - done:
                 done |= ids
         return len(done)
+
+    async def _check_vectors(self) -> None:
+        async with self._index.get().current() as index:
+            rows = index.unembedded("")  # these have the vector of any embedder
+        with suppress(*STORE_ERRORS):
+            rows = rows or await self._cold.page("", calls.PAGE, ALL_ROWS)
+        await run_in_thread(partial(self._embedder.check_stored, rows))
 
     async def _embed_some(self) -> set[str]:
         async with self._index.get().current() as index:

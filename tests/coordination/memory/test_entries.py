@@ -178,7 +178,7 @@ def test_entries_of_a_megabyte_are_found_by_their_last_word(memory: MemoryAPI) -
 
 
 def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url: str) -> None:
-    """An add embeds nothing, a second client no entry, another embedder everything."""
+    """An add embeds nothing, a second client only a sample, another embedder everything."""
     seen: list[str] = []
 
     def topics(given: Sequence[str]) -> list[list[bool]]:
@@ -195,7 +195,7 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (found[0], set(found[1:])) == ("a deploy", {"releases break", "lunch after the deploy"})
     with coordq.connect(redis_url, namespace=client.namespace) as other:
         assert texts(other.memory.using(embedder=topics).search("deploy")) == found
-    assert seen == [*PROBES, "deploy"]
+    assert seen[:-2] == [*PROBES, "deploy"]  # then one entry for each different vector
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 

@@ -180,3 +180,22 @@ def test_an_embedder_may_yield_its_vectors_and_know_only_ascii(memory: MemoryAPI
     memory.add("猫")
 
     assert texts(memory.using(embedder=narrow).search("puppy")) == ["dog"]
+
+
+def test_models_that_agree_on_the_fixed_texts_are_told_apart(memory: MemoryAPI) -> None:
+    """Views of the new model share its vectors. `embed` also notices a change within a view."""
+    topics = [("dog", "puppy"), ("cat", "kitten")]
+
+    def model(given: Sequence[str]) -> list[list[float]]:
+        return [[0.1, *(any(map(text.count, topic)) for topic in topics)] for text in given]
+
+    memory.add("dog")
+    memory.add("cat")
+    (first := memory.using(embedder=model)).embed()
+    topics.reverse()
+
+    assert texts(memory.using(embedder=model).search("puppy")) == ["dog"]
+    assert memory.using(embedder=model).embed() == first.embed() == 0
+    topics.reverse()
+    assert first.embed() == 2
+    assert texts(first.search("kitten")) == ["cat"]

@@ -34,8 +34,8 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search._sync.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
-from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
-from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
+from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
+from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
@@ -300,6 +300,9 @@ class MemoryAPI(WorkHistoryAPI):
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
             search.vector = run_in_thread(partial(embedder.embed_question, search.text))
+            if search.vector and not embedder.is_checked:
+                with suppress_errors("invalid-embedding"):
+                    self._check_vectors()
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -331,11 +334,19 @@ class MemoryAPI(WorkHistoryAPI):
         done: set[str] = set()
         if self._embedder.enabled:
             run_in_thread(self._embedder.load)
+            self._check_vectors()
             while ids := self._embed_some() - done:
                 done |= ids
             while ids := self._cold.embed_some(self._embedder) - done:
                 done |= ids
         return len(done)
+
+    def _check_vectors(self) -> None:
+        with self._index.get().current() as index:
+            rows = index.unembedded("")  # these have the vector of any embedder
+        with suppress(*STORE_ERRORS):
+            rows = rows or self._cold.page("", calls.PAGE, ALL_ROWS)
+        run_in_thread(partial(self._embedder.check_stored, rows))
 
     def _embed_some(self) -> set[str]:
         with self._index.get().current() as index:

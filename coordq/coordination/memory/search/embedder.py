@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Final
 from coordq.base import settings
 from coordq.base.clock import lease_time
 from coordq.base.names import check_choice
-from coordq.coordination.memory.stores.model import PASSAGES_MAX, MemoryRow, pack_vector
+from coordq.coordination.memory.stores.model import (
+    PASSAGES_MAX,
+    MemoryRow,
+    pack_vector,
+    rank_by_cosine,
+)
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError, InvalidSetting
 from coordq.fleet.routing.similarity.embedder import (
@@ -30,6 +35,8 @@ RETRY_S: Final = 600.0
 THRESHOLD: Final = 0.18
 """The least similarity with a model or a function; the right entry reaches it for 323 of the 326
 tuning questions. Routing needs more, because a wrong route costs more than a wrong result."""
+SAME_MODEL: Final = 0.95
+"""The least cosine of two vectors that one model makes of one text, also on different machines."""
 BATCH: Final = 4
 LONG_TEXT: Final = 2000
 """Rows with more characters are embedded one by one, so that a deadline is not missed by much."""
@@ -68,6 +75,8 @@ class MemoryEmbedder:
         self._retry_at = 0.0
         self.name = ""
         """What vectors are stored under: `<name>#<fingerprint>`. Known after `load`."""
+        self.is_checked = False
+        """Whether `check_stored` has run."""
         self.threshold = 0.0
         """The least similarity of a result; known after `load`."""
         self.enabled = choice != "none"
@@ -95,6 +104,28 @@ class MemoryEmbedder:
                     self._retry_at = lease_time() + RETRY_S
                 self._report(error)
         return bool(self.name)
+
+    def check_stored(self, rows: Sequence[MemoryRow]) -> None:
+        """Embeds a few rows again. If they get other vectors, it takes the name with a `+` more.
+
+        Two models can agree on the probes, and then only the stored vectors tell them apart.
+        Raises CoordqError (invalid-embedding) if the embedder fails whatever the text.
+        """
+        base = self.name.rstrip("+")
+        own = [row for row in rows if row.embedder.rstrip("+") == base and any(row.vector)]
+        if own:
+            name = max(row.embedder for row in own)
+            different = {row.vector: row for row in own if row.embedder == name}
+            own = sorted(different.values(), key=lambda row: len(row.text))[:BATCH]
+            made = self._embed_batch(own)
+            hits = (
+                hit
+                for row in own
+                if any(made[row.id])
+                for hit in rank_by_cosine([row], made[row.id])
+            )
+            self.name = name + "+" * any(cosine < SAME_MODEL for _, cosine in hits)
+        self.is_checked = True
 
     def embed_question(self, text: str) -> bytes:
         """The vectors of a question. If the embedder fails, that is logged, and there are none."""
