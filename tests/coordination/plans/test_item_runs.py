@@ -222,3 +222,19 @@ def test_a_claim_that_cannot_be_made_enqueues_nothing(fleet: PlanFleet) -> None:
             ada.claim(item, lease=lease)
 
     assert not fleet.client.tasks.list()
+
+
+@pytest.mark.parametrize("status", ["done", "cancelled"])
+def test_a_released_item_can_be_ended_by_hand(fleet: PlanFleet, status: str) -> None:
+    """The claim that nobody holds must not open it again."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    ada.add("a")
+    claimed(ada).release()
+    ada.refresh()
+    ada["a"].update(status=status)
+    ada.sync()
+
+    with pytest.raises(Conflict, match=f"status {status}"):
+        bob.claim("a")
+    claimed(bob, again=True)
+    assert bob["a"].status == "running"

@@ -100,6 +100,10 @@ class RunFollower:
         if run is None:  # it was detached, or a failover has lost it
             has_ended = found.status in ENDED_STATUSES
             return {"run": None} if has_ended else {"run": None, "status": "todo", "progress": 0}
+        is_free = run.is_claim and run.status == "queued"
+        ended_by = self._replica.generation.item(item).last_writer("status") if is_free else ""
+        if ended_by and found.status in ENDED_STATUSES and not ended_by.startswith("task:"):
+            return {}  # nobody holds the claim, so an agent may end the item
         wanted = run.item_fields().items()
         return {name: value for name, value in wanted if getattr(found, name) != value}
 
