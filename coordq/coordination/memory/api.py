@@ -33,8 +33,8 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
 from coordq.coordination.memory.search.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search.warm_index import AsyncMemoryIndex
-from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
-from coordq.coordination.memory.tiers.cold_tier import ColdTier
+from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
+from coordq.coordination.memory.tiers.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
@@ -301,6 +301,9 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
             search.vector = await run_in_thread(partial(embedder.embed_question, search.text))
+            if search.vector and not embedder.is_checked:
+                with suppress_errors("invalid-embedding"):
+                    await self._check_vectors()
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -332,11 +335,19 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         done: set[str] = set()
         if self._embedder.enabled:
             await run_in_thread(self._embedder.load)
+            await self._check_vectors()
             while ids := await self._embed_some() - done:
                 done |= ids
             while ids := await self._cold.embed_some(self._embedder) - done:
                 done |= ids
         return len(done)
+
+    async def _check_vectors(self) -> None:
+        async with self._index.get().current() as index:
+            rows = index.unembedded("")  # these have the vector of any embedder
+        with suppress(*STORE_ERRORS):
+            rows = rows or await self._cold.page("", calls.PAGE, ALL_ROWS)
+        await run_in_thread(partial(self._embedder.check_stored, rows))
 
     async def _embed_some(self) -> set[str]:
         async with self._index.get().current() as index:
@@ -483,19 +494,20 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         return await listing.read_page(self._engine, self._cold, where, after, limit)
 
     async def export(
-        self, scope: str | Iterable[str] = "*", *, all_namespaces: bool = False
+        self, scope: str | Iterable[str] | None = None, *, all_namespaces: bool = False
     ) -> AsyncIterator[str]:
         """Yields a line of JSON for each entry and each earlier version, for `import_`.
 
         A line ends with a newline, and has all fields of the entry except `tier` and `version`.
 
         Args:
-            scope: One or several; all by default.
+            scope: One or several. The default is all, but in a tenant's view only that tenant's.
             all_namespaces: Whether to export more than the namespace of this view.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
+        scope = scope or ("*" if self._tenant in {None, "*"} else "tenant")
         namespace = None if all_namespaces else self._memory_namespace
         where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
         await self._expire()
@@ -510,7 +522,8 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         """Stores the entries of an `export`, each in the namespace that its line names.
 
         All lines are checked before the first is stored. Only `content` is required. Entries that
-        the memory has already are left as they are, so an import can be repeated.
+        the memory has already are left as they are, so an import can be repeated; but a later
+        version that is imported supersedes them.
 
         Returns:
             How many entries were `imported`, were `known` already, and have `expired`.
@@ -521,17 +534,21 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         """
         counts = dict.fromkeys(("imported", "known", "expired"), 0)
         stored_as: dict[str | None, str | None] = {}
+        newer: set[str] = set()  # imported now, and so are all their successors
         for name, line in await run_in_thread(
             lambda: json_lines.read(lines, self._memory_namespace)
         ):
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
-            result = await self._store(calls.import_entry(entry))
+            known = "supersede" if successor in newer else "keep"
+            result = await self._store(calls.import_entry(entry, known))
+            if isinstance(result, AddedEntry) and (successor is None or successor in newer):
+                newer.add(entry.id)
             if result == "cold":
                 try:
                     await self.get(entry.id)
                 except NotFound:  # its store was lost, and Redis has only its state
-                    result = await self._store(calls.import_entry(entry, lost=True))
+                    result = await self._store(calls.import_entry(entry, "replace"))
             stored_as[name] = successor if result == "expired" else entry.id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1

@@ -168,3 +168,34 @@ def test_words_and_meaning_are_as_good_as_the_better_of_both(redis_url: str, nam
     for place in ("first", "top five"):
         parts = (figures[f"{place}, {one}, %"] for one in ("plain cosine", "by words"))
         assert figures[f"{place}, by words and meaning, %"] >= max(parts)
+
+
+def test_an_embedder_may_yield_its_vectors_and_know_only_ascii(memory: MemoryAPI) -> None:
+    """The `embed` of a fastembed model is a generator. The fixed texts must not be refused."""
+
+    def narrow(given: Sequence[str]) -> Iterator[list[bool]]:
+        yield from animals([text.encode("ascii").decode() for text in given])
+
+    memory.add("dog")
+    memory.add("猫")
+
+    assert texts(memory.using(embedder=narrow).search("puppy")) == ["dog"]
+
+
+def test_models_that_agree_on_the_fixed_texts_are_told_apart(memory: MemoryAPI) -> None:
+    """Views of the new model share its vectors. `embed` also notices a change within a view."""
+    topics = [("dog", "puppy"), ("cat", "kitten")]
+
+    def model(given: Sequence[str]) -> list[list[float]]:
+        return [[0.1, *(any(map(text.count, topic)) for topic in topics)] for text in given]
+
+    memory.add("dog")
+    memory.add("cat")
+    (first := memory.using(embedder=model)).embed()
+    topics.reverse()
+
+    assert texts(memory.using(embedder=model).search("puppy")) == ["dog"]
+    assert memory.using(embedder=model).embed() == first.embed() == 0
+    topics.reverse()
+    assert first.embed() == 2
+    assert texts(first.search("kitten")) == ["cat"]

@@ -34,8 +34,8 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search._sync.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
-from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
-from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
+from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
+from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
@@ -300,6 +300,9 @@ class MemoryAPI(WorkHistoryAPI):
         embedder = self._embedder
         if search.text.strip() and embedder.enabled:
             search.vector = run_in_thread(partial(embedder.embed_question, search.text))
+            if search.vector and not embedder.is_checked:
+                with suppress_errors("invalid-embedding"):
+                    self._check_vectors()
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
         may_embed = bool(search.vector)
         while True:
@@ -331,11 +334,19 @@ class MemoryAPI(WorkHistoryAPI):
         done: set[str] = set()
         if self._embedder.enabled:
             run_in_thread(self._embedder.load)
+            self._check_vectors()
             while ids := self._embed_some() - done:
                 done |= ids
             while ids := self._cold.embed_some(self._embedder) - done:
                 done |= ids
         return len(done)
+
+    def _check_vectors(self) -> None:
+        with self._index.get().current() as index:
+            rows = index.unembedded("")  # these have the vector of any embedder
+        with suppress(*STORE_ERRORS):
+            rows = rows or self._cold.page("", calls.PAGE, ALL_ROWS)
+        run_in_thread(partial(self._embedder.check_stored, rows))
 
     def _embed_some(self) -> set[str]:
         with self._index.get().current() as index:
@@ -482,19 +493,20 @@ class MemoryAPI(WorkHistoryAPI):
         return listing.read_page(self._engine, self._cold, where, after, limit)
 
     def export(
-        self, scope: str | Iterable[str] = "*", *, all_namespaces: bool = False
+        self, scope: str | Iterable[str] | None = None, *, all_namespaces: bool = False
     ) -> Iterator[str]:
         """Yields a line of JSON for each entry and each earlier version, for `import_`.
 
         A line ends with a newline, and has all fields of the entry except `tier` and `version`.
 
         Args:
-            scope: One or several; all by default.
+            scope: One or several. The default is all, but in a tenant's view only that tenant's.
             all_namespaces: Whether to export more than the namespace of this view.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
+        scope = scope or ("*" if self._tenant in {None, "*"} else "tenant")
         namespace = None if all_namespaces else self._memory_namespace
         where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
         self._expire()
@@ -509,7 +521,8 @@ class MemoryAPI(WorkHistoryAPI):
         """Stores the entries of an `export`, each in the namespace that its line names.
 
         All lines are checked before the first is stored. Only `content` is required. Entries that
-        the memory has already are left as they are, so an import can be repeated.
+        the memory has already are left as they are, so an import can be repeated; but a later
+        version that is imported supersedes them.
 
         Returns:
             How many entries were `imported`, were `known` already, and have `expired`.
@@ -520,15 +533,19 @@ class MemoryAPI(WorkHistoryAPI):
         """
         counts = dict.fromkeys(("imported", "known", "expired"), 0)
         stored_as: dict[str | None, str | None] = {}
+        newer: set[str] = set()  # imported now, and so are all their successors
         for name, line in run_in_thread(lambda: json_lines.read(lines, self._memory_namespace)):
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
-            result = self._store(calls.import_entry(entry))
+            known = "supersede" if successor in newer else "keep"
+            result = self._store(calls.import_entry(entry, known))
+            if isinstance(result, AddedEntry) and (successor is None or successor in newer):
+                newer.add(entry.id)
             if result == "cold":
                 try:
                     self.get(entry.id)
                 except NotFound:  # its store was lost, and Redis has only its state
-                    result = self._store(calls.import_entry(entry, lost=True))
+                    result = self._store(calls.import_entry(entry, "replace"))
             stored_as[name] = successor if result == "expired" else entry.id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1
