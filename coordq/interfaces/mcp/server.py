@@ -128,6 +128,8 @@ def _error(code: str, message: str) -> types.CallToolResult:
 
 def _result(answer: Answer, *, is_error: bool = False) -> types.CallToolResult:
     """The answer as structured content, and as text for the clients that only read that."""
-    text = json.dumps(value := plain(answer), ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps(plain(answer), ensure_ascii=False, separators=(",", ":"))
+    text = text.encode(errors="replace").decode()  # half a surrogate pair would stop the transport
+    value = json.loads(text)
     content: list[types.ContentBlock] = [types.TextContent(text=text)]
     return types.CallToolResult(content=content, structured_content=value, is_error=is_error)

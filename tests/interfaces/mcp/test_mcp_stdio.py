@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -144,6 +145,13 @@ async def test_a_server_that_starts_without_redis_says_so_and_recovers(
             return not (await call.client.call_tool("memory_search", {})).is_error
 
         await wait_until_async(works)
+
+
+async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
+    """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
+    async with over_stdio(url) as call, asyncio.timeout(60):
+        assert (await call.error("flow_run", flow=r'{"\ud800": 1}')).startswith("invalid-flow")
+        assert "?" in (await call("plan_edit", plan="p", start=r'["\ud800"]'))["not_started"]
 
 
 def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:
