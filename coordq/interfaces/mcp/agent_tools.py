@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, InvalidArguments, Refused
+from coordq.errors import AgentNotFound, InvalidArguments, Refused, TaskNotFound
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.plan_tools import claim_item
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
@@ -118,9 +118,14 @@ async def task_claim(
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
-    task = await ctx.client.tasks.claimed(token)
-    ctx.name(task.me)  # refuses the token of another agent
-    return task
+    """Refuses the token of another agent, before `claimed` sets the lease that the token names."""
+    with suppress(TaskNotFound):
+        task = await ctx.client.tasks.get(token[:22])
+        if token[23:].partition(".")[0] == str(task.fence):
+            ctx.name(task.worker or "")
+    claimed = await ctx.client.tasks.claimed(token)
+    ctx.name(claimed.me)
+    return claimed
 
 
 def _ended(ctx: ToolContext, token: str, state: str) -> Answer:

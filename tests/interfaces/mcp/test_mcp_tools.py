@@ -156,6 +156,19 @@ async def test_progress_renews_the_lease_and_silence_loses_the_task(
         assert "no access" in (await call("task_result", id=task.id))["error"]
 
 
+async def test_a_refused_token_leaves_the_lease_of_its_owner_alone(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """A token names its lease, so another agent could shorten that and then take the task."""
+    task = client.tasks.enqueue("review", queue="q6")
+    claim = client.tasks.claim(me="ada", queues=["q6"], lease=3600)
+    assert claim
+    async with server.connect("bob") as bob:
+        refusal = await bob.error("task_progress", token=f"{claim.id}.{claim.fence}.100")
+    assert refusal.startswith("permission-denied")
+    assert task.get().lease_left_ms > 1_000_000
+
+
 async def test_a_cancelled_task_stops_its_agent(server: MCPServerProcess) -> None:
     """An agent that did not hear of it would go on paying for its model."""
     async with server.connect("ada") as call:
