@@ -396,6 +396,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
         limit: int = 10,
         *,
         scope: str | Iterable[str] | None = None,
+        count_use: bool = True,
     ) -> list[ConsensusRecord]:
         """Returns decisions with their votes and dissent, like `search`; reasons are searched too.
 
@@ -406,7 +407,7 @@ class AsyncMemoryAPI(AsyncWorkHistoryAPI):
             types=("expert_consensus",),
             min_agreement=validation.check_fraction("min_agreement", min_agreement),
         )
-        found = await self._search(MemorySearch(text, where, limit, TIERS))
+        found = await self._search(MemorySearch(text, where, limit, TIERS, count_use=count_use))
         return [records.read_consensus(entry) for entry in found]
 
     async def stats(self) -> MemoryStats:

@@ -115,7 +115,9 @@ async def memory_search_expert_consensus(
     max_chars: MaxChars = 1000,
 ) -> Answer:
     """Search decisions that several agents voted on, with the votes, rationale and dissent."""
-    found = await _memory(ctx, "").search_consensus(query, min_agreement, tags, limit)
+    found = await _memory(ctx, "").search_consensus(
+        query, min_agreement, tags, limit, count_use=ctx.caller.can_write
+    )
     decisions = [
         without_empty(
             id=one.entry.id,

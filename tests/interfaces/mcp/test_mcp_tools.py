@@ -107,6 +107,18 @@ async def test_decisions_are_found_by_their_agreement(
     assert (one["participants"], one["dissent"]) == (["ada", "bob", "eve"], {"eve": "too slow"})
 
 
+@pytest.mark.parametrize("tool", ["memory_search", "memory_search_expert_consensus"])
+async def test_a_search_with_the_scope_read_counts_no_use(
+    server: MCPServerProcess, client: Client, tool: str
+) -> None:
+    """Uses decide which entries stay in Redis, and a reader must not change that."""
+    added = client.memory.consensus(f"Ask with {tool}", [("ada", True, "")], "", tags=[tool])
+    async with server.connect("viewer") as viewer:
+        assert added.id in str(await viewer(tool, tags=[tool]))
+    assert [one.uses for one in client.memory.search(tags=[tool], count_use=False)] == [0]
+    client.memory.forget(added.id)
+
+
 async def test_one_agent_does_the_task_of_another(server: MCPServerProcess) -> None:
     """A task must go all the way from one coding agent to another, and back."""
     async with server.connect("ada") as ada, server.connect("bob") as bob:

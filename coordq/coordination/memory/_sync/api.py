@@ -395,6 +395,7 @@ class MemoryAPI(WorkHistoryAPI):
         limit: int = 10,
         *,
         scope: str | Iterable[str] | None = None,
+        count_use: bool = True,
     ) -> list[ConsensusRecord]:
         """Returns decisions with their votes and dissent, like `search`; reasons are searched too.
 
@@ -405,7 +406,7 @@ class MemoryAPI(WorkHistoryAPI):
             types=("expert_consensus",),
             min_agreement=validation.check_fraction("min_agreement", min_agreement),
         )
-        found = self._search(MemorySearch(text, where, limit, TIERS))
+        found = self._search(MemorySearch(text, where, limit, TIERS, count_use=count_use))
         return [records.read_consensus(entry) for entry in found]
 
     def stats(self) -> MemoryStats:
