@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
@@ -92,16 +93,13 @@ async def task_claim(
     if plan:
         task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
     else:
-        task = await ctx.client.tasks.claim(
-            me=me.name,
-            role=me.role,
-            capabilities=me.capabilities,
-            names=me.tasks,
-            queues=queues,
-            lease=lease,
-            wait=wait,
-        )
+        fit: Answer = {"role": me.role, "capabilities": me.capabilities, "names": me.tasks}
+        claim = partial(ctx.client.tasks.claim, me=me.name, queues=queues, lease=lease, **fit)
+        task = await ctx.wait_for(lambda wait_s: claim(wait=wait_s), wait)
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
+    if task and ctx.cancelled.is_set():
+        await task.release()
+        return {}
     # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
     if session and (held := [one for one in session.claims.values() if one.me == me.name]):
         answer["unfinished"] = [
@@ -197,7 +195,9 @@ async def message_read(
     """Take the oldest messages out of your mailbox. Each is returned only once."""
     me = await ctx.registered(agent)
     async with ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit) as mailbox:
-        found = await mailbox.receive_many(limit, wait)
+        found = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
+        if not found or ctx.cancelled.is_set():  # closing gives the messages back
+            return {"messages": []}
         for question in (one for one in found if one.message.reply_to):
             text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
             await question.reply_error("no-handler", text, sender=me.name)

@@ -7,9 +7,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.clock import monotonic
 from coordq.errors import (
     AgentNotFound,
     CoordqError,
@@ -25,9 +26,11 @@ if TYPE_CHECKING:
     from coordq.interfaces.http_server import Caller
     from coordq.work.claims.api import AsyncClaimedTask
 
+T = TypeVar("T")
 STDIO_LEASE_S: Final = 30.0
 HTTP_LEASE_S: Final = 600.0
 """The defaults for claims, and for how long an agent stays online after its last sign of life."""
+POLL_S: Final = 0.5
 CLOSE_S: Final = 1.5
 """Clients kill a server that has not exited two seconds after the end of its input."""
 
@@ -98,6 +101,16 @@ class ToolContext:
     client: AsyncClient
     caller: Caller
     session: StdioSession | None
+    cancelled: asyncio.Event
+    """Set when the client has given up on the call. The tool must then take nothing for it."""
+
+    async def wait_for(self, take: Callable[[float], Awaitable[T]], wait_s: float) -> T:
+        """Calls `take` with short waits, until it has something, or the time or the call ends."""
+        deadline = monotonic() + wait_s
+        while True:
+            found = await take(min(POLL_S, max(0, deadline - monotonic())))
+            if found or monotonic() >= deadline or self.cancelled.is_set():
+                return found
 
     @property
     def lease_s(self) -> float:

@@ -17,7 +17,7 @@ from coordq.base.clock import monotonic
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.errors import Conflict, CoordqError, NotFound, suppress_errors
-from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.context import POLL_S, ToolContext
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
 from coordq.work.tasks.spec import PRIORITIES
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.api import AsyncClaimedTask
 
-POLL_S: Final = 0.5
 CONFLICTS_SHOWN: Final = 5
 _SUMMARY: Final = ("id", "title", "status", "assignee", "after")
 _CLAIMABLE: Final = ("todo", "queued", "running", "blocked")
@@ -114,7 +113,7 @@ async def claim_item(
                     fields = without_empty(**one.to_dict() | {"status": None, "assignee": None})
                     if task := await replica.claim(one, lease=lease):
                         return task, {"item": fields}
-            if monotonic() >= deadline:
+            if monotonic() >= deadline or ctx.cancelled.is_set():
                 counts = dict(Counter(one.status for one in replica))
                 note = "No item is free, fits your profile, and has all its `after` done."
                 return None, {"note": "Another agent has it." if item else note, "counts": counts}

@@ -16,13 +16,14 @@ from mcp.server.transport_security import TransportSecuritySettings
 from starlette.types import ASGIApp
 
 import coordq
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.json_fields import plain
 from coordq.base.wording import did_you_mean
 from coordq.errors import CoordqError
 from coordq.interfaces.http_server import LOCAL_CALLER, Caller
 from coordq.interfaces.mcp import agent_tools, memory_tools, plan_tools, task_tools
 from coordq.interfaces.mcp.context import StdioSession, ToolContext
-from coordq.interfaces.mcp.tool import Answer
+from coordq.interfaces.mcp.tool import Answer, Tool
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -56,6 +57,7 @@ class ToolServer:
         self._client: AsyncClient | None = None
         self._connecting = asyncio.Lock()
         self._session: StdioSession | None = None
+        self._calls = BackgroundTasks()
         self._server: Server[Any] = Server(
             "coordq",
             version=coordq.__version__,
@@ -85,6 +87,7 @@ class ToolServer:
 
     async def close(self) -> None:
         """Gives back what a client over stdio has claimed, and disconnects."""
+        self._calls.cancel()  # a waiting claim would take what is given back
         if self._client is not None:
             if self._session is not None:
                 await self._session.close(self._client)
@@ -111,14 +114,26 @@ class ToolServer:
         if tool.writes and not caller.can_write:
             needs = "a server without --read-only" if self._read_only else "the scope write"
             return _error("permission-denied", f"{name} needs {needs}. Ask who runs this server.")
+        # The SDK's cancel would interrupt the tool between a change in Redis and its reply, and
+        # then its cleanup. So the tool runs on, and is told that nobody will read its answer.
+        cancelled = asyncio.Event()
         try:
-            arguments = tool.check(params.arguments or {})
-            ctx = ToolContext(await self.client(), caller, self._session)
+            work = self._run(tool, params.arguments or {}, caller, cancelled)
+            return await asyncio.shield(self._calls.start(work))
+        finally:
+            cancelled.set()
+
+    async def _run(
+        self, tool: Tool, given: dict[str, Any], caller: Caller, cancelled: asyncio.Event
+    ) -> types.CallToolResult:
+        try:
+            arguments = tool.check(given)
+            ctx = ToolContext(await self.client(), caller, self._session, cancelled)
             return _result(await tool.function(ctx, **arguments))
         except CoordqError as error:
             return _error(error.code, error.message)
         except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
-            _log.exception("the tool %s failed", name)
+            _log.exception("the tool %s failed", tool.definition.name)
             return _error("bug", f"{type(error).__name__}: {error}. Please report this.")
 
 

@@ -147,6 +147,28 @@ async def test_a_server_that_starts_without_redis_says_so_and_recovers(
         await wait_until_async(works)
 
 
+@pytest.mark.parametrize("tool", ["task_claim", "message_read"])
+async def test_what_a_cancelled_call_has_taken_is_given_back(
+    client: Client, proxy: LossyProxy, namespace: str, tool: str
+) -> None:
+    """Users interrupt their agents, and clients time out, also while Redis is answering."""
+    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada") as call:
+        await call("agent_register")
+        task = client.tasks.enqueue("review", {"text": "held back"})
+        client.bus.publish("@ada", "held back")
+        proxy.stall(b"held back")
+        arguments = {"lease": 3600} if tool == "task_claim" else {}
+        pending = asyncio.ensure_future(call(tool, wait=50, **arguments))
+        await asyncio.to_thread(wait_until, lambda: proxy.stalled)
+        pending.cancel()
+        await asyncio.wait([pending])
+        await call.names()  # the server has read the cancel before this request
+        proxy.resume()
+
+        assert "held back" in str(await call(tool, wait=20))
+        assert (task.get().attempt, task.get().crashes) == (int(tool == "task_claim"), 0)
+
+
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
     """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
     async with over_stdio(url) as call, asyncio.timeout(60):
