@@ -99,7 +99,7 @@ async def task_claim(
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
     if task and ctx.cancelled.is_set():
         await task.release()
-        return {}
+        return {"claimed": False}
     # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
     if session and (held := [one for one in session.claims.values() if one.me == me.name]):
         answer["unfinished"] = [

@@ -65,6 +65,11 @@ class ToolServer:
             on_list_tools=self._list_tools,
             on_call_tool=self._call_tool,
         )
+        self._open: dict[asyncio.Event, tuple[str, object]] = {}
+        """The caller and the request id of each call, by the event that cancels it."""
+        self._server.add_notification_handler(
+            "notifications/cancelled", types.CancelledNotificationParams, self._cancel
+        )
 
     async def client(self) -> AsyncClient:
         """Returns the client, and connects first if needed. Raises the errors of `connect`."""
@@ -117,11 +122,24 @@ class ToolServer:
         # The SDK's cancel would interrupt the tool between a change in Redis and its reply, and
         # then its cleanup. So the tool runs on, and is told that nobody will read its answer.
         cancelled = asyncio.Event()
+        self._open[cancelled] = caller.name, request.request_id
         try:
             work = self._run(tool, params.arguments or {}, caller, cancelled)
             return await asyncio.shield(self._calls.start(work))
         finally:
             cancelled.set()
+            del self._open[cancelled]
+
+    async def _cancel(
+        self, request: ServerRequestContext[Any], params: types.CancelledNotificationParams
+    ) -> None:
+        """Over HTTP, older clients cancel with a request of its own, which the SDK ignores.
+
+        Clients that share a token may use the same id. Their calls then only return early.
+        """
+        for cancelled, call in self._open.items():
+            if call == (self._caller(request).name, params.request_id):
+                cancelled.set()
 
     async def _run(
         self, tool: Tool, given: dict[str, Any], caller: Caller, cancelled: asyncio.Event

@@ -239,6 +239,31 @@ async def test_messages_wait_in_the_mailbox_and_are_read_once(
             await question
 
 
+async def test_a_read_that_an_older_client_has_cancelled_takes_no_message(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """Such a client keeps the connection of the call open, but no longer reads its answer."""
+    headers = {
+        "Authorization": f"Bearer {TOKENS['shared']}",
+        "Accept": "application/json, text/event-stream",
+    }
+    read = {"name": "message_read", "arguments": {"agent": "older", "wait": 50}}
+    body = {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": read}
+    cancel = {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 7}}
+    async with (
+        server.connect() as call,
+        httpx.AsyncClient(headers=headers, trust_env=False, timeout=60) as http,
+    ):
+        await call("agent_register", agent="older")
+        async with http.stream("POST", server.url, json=body) as response:
+            await call("agent_list")  # the read has begun before this call
+            await http.post(server.url, json=cancel)
+            await call("agent_list")
+            client.bus.publish("@older", "kept")
+            assert b"kept" not in await response.aread()
+        assert "kept" in str(await call("message_read", agent="older", wait=50))
+
+
 async def test_a_plan_is_edited_shown_and_started(server: MCPServerProcess, client: Client) -> None:
     """An edit with one wrong item must not leave the others half applied."""
     items = {
