@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import uvicorn
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coordq.errors import InvalidSetting
 
@@ -102,6 +102,9 @@ class AccessMiddleware:
             known = self._callers.get(_digest(token.strip())) if kind.lower() == "bearer" else None
             caller = scope["coordq.caller"] = known if self._callers else LOCAL_CALLER
             app = self._refusal(headers, caller) or app
+            if app is self._app and "transfer-encoding" in headers:
+                receive, size = await _read_ahead(receive)
+                app = _too_large(size) or app
         await app(scope, receive, send)
 
     def _refusal(self, headers: Headers, caller: Caller | None) -> JSONResponse | None:
@@ -117,14 +120,26 @@ class AccessMiddleware:
         if caller is None:
             text = "The token is missing or unknown. Send `Authorization: Bearer TOKEN`."
             return error_response(401, "invalid-token", text, {"WWW-Authenticate": "Bearer"})
-        if "transfer-encoding" in headers:
-            return error_response(
-                411, "length-required", "Send the body with a Content-Length header."
-            )
-        if int(headers.get("content-length", 0)) > MAX_BODY_BYTES:
-            text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
-            return error_response(413, "payload-too-large", text)
-        return None
+        return _too_large(int(headers.get("content-length", 0)))
+
+
+def _too_large(size: int) -> JSONResponse | None:
+    text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
+    return error_response(413, "payload-too-large", text) if size > MAX_BODY_BYTES else None
+
+
+async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
+    """Reads a chunked body up to the limit. Returns a `receive` that repeats it, and its size."""
+    body, last = bytearray(), {"more_body": True}
+    while last.get("more_body") and len(body) <= MAX_BODY_BYTES:
+        last = dict(message := await receive())
+        body += message.get("body", b"")
+    unread = [{**last, "body": bytes(body)}]
+
+    async def again() -> Message:
+        return unread.pop() if unread else await receive()
+
+    return again, len(body)
 
 
 def error_response(

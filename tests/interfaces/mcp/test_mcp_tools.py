@@ -386,6 +386,23 @@ def test_requests_are_checked_before_they_reach_a_tool(
     assert (stored() == before) is (status != 200)
 
 
+@pytest.mark.parametrize(("padding", "status"), [(0, 200), (2 << 20, 413)])
+def test_a_chunked_body_is_accepted_up_to_the_limit(
+    server: MCPServerProcess, padding: int, status: int
+) -> None:
+    """Proxies, and HTTP libraries that serialise while they send, give no Content-Length."""
+    headers = {
+        "Authorization": f"Bearer {TOKENS['ada']}",
+        "Accept": "application/json, text/event-stream",
+        "Content-Type": "application/json",
+    }
+    chunks = iter([b'{"jsonrpc": "2.0", ' + b" " * padding, b'"id": 1, "method": "ping"}'])
+
+    response = httpx.post(server.url, content=chunks, headers=headers, trust_env=False, timeout=60)
+
+    assert (response.status_code, '"result"' in response.text) == (status, status == 200)
+
+
 async def test_nothing_that_failed_during_an_outage_happens_later(
     proxy: LossyProxy, tmp_path: Path
 ) -> None:
