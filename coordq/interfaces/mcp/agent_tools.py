@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, InvalidArguments, Refused, TaskNotFound
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused, TaskNotFound
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.plan_tools import claim_item
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
@@ -202,6 +202,8 @@ async def message_read(
             text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
             await question.reply_error("no-handler", text, sender=me.name)
         await mailbox.ack_many(found)
+        with suppress(CoordqError):  # an error would hide messages that cannot be read again
+            await mailbox.close()
     messages = [
         without_empty(sender=one.message.sender, kind=one.message.kind, channel=one.topic)
         | {"body": one.body}

@@ -169,6 +169,20 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         assert (task.get().attempt, task.get().crashes) == (int(tool == "task_claim"), 0)
 
 
+async def test_acknowledged_messages_are_returned_although_redis_then_goes_away(
+    client: Client, proxy: LossyProxy, namespace: str
+) -> None:
+    """They are no longer in the mailbox, so an error in their place would lose them."""
+    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada", "--redis-timeout=1") as call:
+        await call("agent_register")
+        client.bus.publish("@ada", "only once")
+        leave_group = b"$1\r\n0\r\n$2\r\n1p\r\n$4\r\n@ada"  # a receive with the limit 0
+        proxy.drop_request(leave_group, times=10_000)
+
+        assert "only once" in str(await call("message_read", wait=50))
+        assert proxy.dropped
+
+
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
     """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
     async with over_stdio(url) as call, asyncio.timeout(60):
