@@ -93,9 +93,18 @@ async def task_claim(
     if plan:
         task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
     else:
-        fit: Answer = {"role": me.role, "capabilities": me.capabilities, "names": me.tasks}
-        claim = partial(ctx.client.tasks.claim, me=me.name, queues=queues, lease=lease, **fit)
-        task = await ctx.wait_for(lambda wait_s: claim(wait=wait_s), wait)
+        task = await ctx.wait_for(
+            lambda wait_s: ctx.client.tasks.claim(
+                me=me.name,
+                role=me.role,
+                capabilities=me.capabilities,
+                names=me.tasks,
+                queues=queues,
+                lease=lease,
+                wait=wait_s,
+            ),
+            wait,
+        )
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
     if task and ctx.cancelled.is_set():
         await task.release()
