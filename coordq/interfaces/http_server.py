@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import signal
 import socket
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
@@ -197,8 +199,20 @@ async def serve(
     app: ASGIApp, listener: socket.socket, rules: AccessRules, on_ready: Callable[[], None]
 ) -> None:
     """Serves `app` behind the access checks, until SIGINT or SIGTERM."""
+    guarded = AccessMiddleware(app, rules)
+
+    async def stoppable(scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await guarded(scope, receive, send)
+        except asyncio.CancelledError:  # after SHUTDOWN_S; uvicorn would answer 500
+            if scope["type"] != "http":
+                raise
+            text = "The server has stopped during the request. Send it again."
+            with suppress(RuntimeError):  # the response has begun
+                await error_response(503, "server-stopped", text)(scope, receive, send)
+
     config = uvicorn.Config(
-        AccessMiddleware(app, rules),
+        stoppable,
         log_config=None,
         access_log=False,
         ws="none",

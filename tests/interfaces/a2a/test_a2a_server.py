@@ -291,3 +291,19 @@ def test_a_client_of_protocol_0_3_is_served(fleet: Fleet) -> None:
 
     assert task["status"]["state"] == "completed"
     assert task["artifacts"][0]["parts"] == [{"kind": "text", "text": "old done"}]
+
+
+@pytest.mark.long
+async def test_a_request_that_waits_is_told_when_the_server_stops(redis_url: str) -> None:
+    """Each deployment does this, and a caller does not repeat a message after HTTP 500."""
+    url = f"{redis_url}?ns=stop-{coordq.new_id()}"
+    message = {"messageId": "m", "role": "ROLE_USER", "parts": [{"text": "x"}]}
+    body = {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}
+    with coordq.connect(url) as client, server(url) as (process, root):
+        client.agents.register("idle")
+        async with httpx.AsyncClient(headers={"A2A-Version": "1.0"}, timeout=60) as http:
+            waiting = asyncio.ensure_future(http.post(f"{root}/agents/idle", json=body))
+            assert await asyncio.to_thread(client.tasks.claim, me="idle", wait=60)
+            process.terminate()
+            response = await waiting
+    assert (response.status_code, "server-stopped" in response.text) == (503, True)
