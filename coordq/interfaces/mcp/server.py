@@ -17,7 +17,7 @@ from starlette.types import ASGIApp
 
 import coordq
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.json_fields import plain
+from coordq.base.json_fields import plain, read_json
 from coordq.base.wording import did_you_mean
 from coordq.errors import CoordqError
 from coordq.interfaces.http_server import LOCAL_CALLER, Caller
@@ -163,6 +163,6 @@ def _result(answer: Answer, *, is_error: bool = False) -> types.CallToolResult:
     """The answer as structured content, and as text for the clients that only read that."""
     text = json.dumps(plain(answer), ensure_ascii=False, separators=(",", ":"))
     text = text.encode(errors="replace").decode()  # half a surrogate pair would stop the transport
-    value = json.loads(text)
+    value = read_json(text)
     content: list[types.ContentBlock] = [types.TextContent(text=text)]
     return types.CallToolResult(content=content, structured_content=value, is_error=is_error)
