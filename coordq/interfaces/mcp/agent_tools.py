@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, InvalidArguments, Refused
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused, TaskNotFound
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.plan_tools import claim_item
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
@@ -92,16 +93,22 @@ async def task_claim(
     if plan:
         task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
     else:
-        task = await ctx.client.tasks.claim(
-            me=me.name,
-            role=me.role,
-            capabilities=me.capabilities,
-            names=me.tasks,
-            queues=queues,
-            lease=lease,
-            wait=wait,
+        task = await ctx.wait_for(
+            lambda wait_s: ctx.client.tasks.claim(
+                me=me.name,
+                role=me.role,
+                capabilities=me.capabilities,
+                names=me.tasks,
+                queues=queues,
+                lease=lease,
+                wait=wait_s,
+            ),
+            wait,
         )
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
+    if task and ctx.cancelled.is_set():
+        await task.release()
+        return {"claimed": False}
     # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
     if session and (held := [one for one in session.claims.values() if one.me == me.name]):
         answer["unfinished"] = [
@@ -118,9 +125,14 @@ async def task_claim(
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
-    task = await ctx.client.tasks.claimed(token)
-    ctx.name(task.me)  # refuses the token of another agent
-    return task
+    """Refuses the token of another agent, before `claimed` sets the lease that the token names."""
+    with suppress(TaskNotFound):
+        task = await ctx.client.tasks.get(token[:22])
+        if token[23:].partition(".")[0] == str(task.fence):
+            ctx.name(task.worker or "")
+    claimed = await ctx.client.tasks.claimed(token)
+    ctx.name(claimed.me)
+    return claimed
 
 
 def _ended(ctx: ToolContext, token: str, state: str) -> Answer:
@@ -192,11 +204,15 @@ async def message_read(
     """Take the oldest messages out of your mailbox. Each is returned only once."""
     me = await ctx.registered(agent)
     async with ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit) as mailbox:
-        found = await mailbox.receive_many(limit, wait)
+        found = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
+        if not found or ctx.cancelled.is_set():  # closing gives the messages back
+            return {"messages": []}
         for question in (one for one in found if one.message.reply_to):
             text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
             await question.reply_error("no-handler", text, sender=me.name)
         await mailbox.ack_many(found)
+        with suppress(CoordqError):  # an error would hide messages that cannot be read again
+            await mailbox.close()
     messages = [
         without_empty(sender=one.message.sender, kind=one.message.kind, channel=one.topic)
         | {"body": one.body}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -144,6 +145,49 @@ async def test_a_server_that_starts_without_redis_says_so_and_recovers(
             return not (await call.client.call_tool("memory_search", {})).is_error
 
         await wait_until_async(works)
+
+
+@pytest.mark.parametrize("tool", ["task_claim", "message_read"])
+async def test_what_a_cancelled_call_has_taken_is_given_back(
+    client: Client, proxy: LossyProxy, namespace: str, tool: str
+) -> None:
+    """Users interrupt their agents, and clients time out, also while Redis is answering."""
+    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada") as call:
+        await call("agent_register")
+        task = client.tasks.enqueue("review", {"text": "held back"})
+        client.bus.publish("@ada", "held back")
+        proxy.stall(b"held back")
+        arguments = {"lease": 3600} if tool == "task_claim" else {}
+        pending = asyncio.ensure_future(call(tool, wait=50, **arguments))
+        await asyncio.to_thread(wait_until, lambda: proxy.stalled)
+        pending.cancel()
+        await asyncio.wait([pending])
+        await call.names()  # the server has read the cancel before this request
+        proxy.resume()
+
+        assert "held back" in str(await call(tool, wait=20))
+        assert (task.get().attempt, task.get().crashes) == (int(tool == "task_claim"), 0)
+
+
+async def test_acknowledged_messages_are_returned_although_redis_then_goes_away(
+    client: Client, proxy: LossyProxy, namespace: str
+) -> None:
+    """They are no longer in the mailbox, so an error in their place would lose them."""
+    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada", "--redis-timeout=1") as call:
+        await call("agent_register")
+        client.bus.publish("@ada", "only once")
+        leave_group = b"$1\r\n0\r\n$2\r\n1p\r\n$4\r\n@ada"  # a receive with the limit 0
+        proxy.drop_request(leave_group, times=10_000)
+
+        assert "only once" in str(await call("message_read", wait=50))
+        assert proxy.dropped
+
+
+async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
+    """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
+    async with over_stdio(url) as call, asyncio.timeout(60):
+        assert (await call.error("flow_run", flow=r'{"\ud800": 1}')).startswith("invalid-flow")
+        assert "?" in (await call("plan_edit", plan="p", start=r'["\ud800"]'))["not_started"]
 
 
 def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:

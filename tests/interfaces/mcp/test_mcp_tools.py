@@ -107,6 +107,18 @@ async def test_decisions_are_found_by_their_agreement(
     assert (one["participants"], one["dissent"]) == (["ada", "bob", "eve"], {"eve": "too slow"})
 
 
+@pytest.mark.parametrize("tool", ["memory_search", "memory_search_expert_consensus"])
+async def test_a_search_with_the_scope_read_counts_no_use(
+    server: MCPServerProcess, client: Client, tool: str
+) -> None:
+    """Uses decide which entries stay in Redis, and a reader must not change that."""
+    added = client.memory.consensus(f"Ask with {tool}", [("ada", True, "")], "", tags=[tool])
+    async with server.connect("viewer") as viewer:
+        assert added.id in str(await viewer(tool, tags=[tool]))
+    assert [one.uses for one in client.memory.search(tags=[tool], count_use=False)] == [0]
+    client.memory.forget(added.id)
+
+
 async def test_one_agent_does_the_task_of_another(server: MCPServerProcess) -> None:
     """A task must go all the way from one coding agent to another, and back."""
     async with server.connect("ada") as ada, server.connect("bob") as bob:
@@ -154,6 +166,19 @@ async def test_progress_renews_the_lease_and_silence_loses_the_task(
         failed = await call("task_fail", token=second["token"], error="no access", retry=False)
         assert failed == {"state": "failed"}
         assert "no access" in (await call("task_result", id=task.id))["error"]
+
+
+async def test_a_refused_token_leaves_the_lease_of_its_owner_alone(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """A token names its lease, so another agent could shorten that and then take the task."""
+    task = client.tasks.enqueue("review", queue="q6")
+    claim = client.tasks.claim(me="ada", queues=["q6"], lease=3600)
+    assert claim
+    async with server.connect("bob") as bob:
+        refusal = await bob.error("task_progress", token=f"{claim.id}.{claim.fence}.100")
+    assert refusal.startswith("permission-denied")
+    assert task.get().lease_left_ms > 1_000_000
 
 
 async def test_a_cancelled_task_stops_its_agent(server: MCPServerProcess) -> None:
@@ -212,6 +237,31 @@ async def test_messages_wait_in_the_mailbox_and_are_read_once(
         assert (await call("message_read", agent="reader", wait=50))["messages"][0]["kind"] == "ask"
         with pytest.raises(AskFailed, match="MCP client"):
             await question
+
+
+async def test_a_read_that_an_older_client_has_cancelled_takes_no_message(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """Such a client keeps the connection of the call open, but no longer reads its answer."""
+    headers = {
+        "Authorization": f"Bearer {TOKENS['shared']}",
+        "Accept": "application/json, text/event-stream",
+    }
+    read = {"name": "message_read", "arguments": {"agent": "older", "wait": 50}}
+    body = {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": read}
+    cancel = {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 7}}
+    async with (
+        server.connect() as call,
+        httpx.AsyncClient(headers=headers, trust_env=False, timeout=60) as http,
+    ):
+        await call("agent_register", agent="older")
+        async with http.stream("POST", server.url, json=body) as response:
+            await call("agent_list")  # the read has begun before this call
+            await http.post(server.url, json=cancel)
+            await call("agent_list")
+            client.bus.publish("@older", "kept")
+            assert b"kept" not in await response.aread()
+        assert "kept" in str(await call("message_read", agent="older", wait=50))
 
 
 async def test_a_plan_is_edited_shown_and_started(server: MCPServerProcess, client: Client) -> None:
@@ -334,6 +384,23 @@ def test_requests_are_checked_before_they_reach_a_tool(
 
     assert (response.status_code, code in response.text) == (status, True), response.text
     assert (stored() == before) is (status != 200)
+
+
+@pytest.mark.parametrize(("padding", "status"), [(0, 200), (2 << 20, 413)])
+def test_a_chunked_body_is_accepted_up_to_the_limit(
+    server: MCPServerProcess, padding: int, status: int
+) -> None:
+    """Proxies, and HTTP libraries that serialise while they send, give no Content-Length."""
+    headers = {
+        "Authorization": f"Bearer {TOKENS['ada']}",
+        "Accept": "application/json, text/event-stream",
+        "Content-Type": "application/json",
+    }
+    chunks = iter([b'{"jsonrpc": "2.0", ' + b" " * padding, b'"id": 1, "method": "ping"}'])
+
+    response = httpx.post(server.url, content=chunks, headers=headers, trust_env=False, timeout=60)
+
+    assert (response.status_code, '"result"' in response.text) == (status, status == 200)
 
 
 async def test_nothing_that_failed_during_an_outage_happens_later(
