@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from pydantic import Field
@@ -16,6 +16,7 @@ from pydantic import Field
 from coordq.base.clock import monotonic
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.runs.model import ENDED_STATUSES
 from coordq.errors import Conflict, CoordqError, NotFound, suppress_errors
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
@@ -82,7 +83,7 @@ async def plan_edit(
 ) -> Answer:
     """Add, change or remove items of a shared plan: all of them, or after an error none.
 
-    To work on an item, claim it with task_claim.
+    To work on an item, claim it with task_claim. To repeat one that has ended, set it to todo.
     """
     me = ctx.name(agent) or "mcp"
     try:
@@ -91,7 +92,11 @@ async def plan_edit(
         PlanView(Replica(me=me, peer=1, now_ms=int)).update(items)  # a wrong edit creates no plan
         replica = await ctx.client.plans.open(plan, me=me)
     async with replica:
+        statuses = _statuses_against_runs(replica, items)
         replica.update(items)
+        for name, status in statuses.items():
+            await replica.detach(name)  # or the run would overwrite the status
+            replica[name].update(status=status)
         await replica.sync()
         started, refused = {}, {}
         for name in start:
@@ -100,6 +105,22 @@ async def plan_edit(
             except CoordqError as error:  # the edits and the other starts stay
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
+
+
+def _statuses_against_runs(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
+    """The new statuses of items that have a run. Raises Conflict if such a run has not ended."""
+    statuses = {}
+    for name, fields in items.items():
+        if (one := plan.get(name)) and one.run and fields and "status" in fields:
+            if fields["status"] == one.status:
+                continue
+            if one.status not in ENDED_STATUSES:
+                raise Conflict(
+                    f"Item {name!r} is {one.status}, and gets its status from task {one.run}. End "
+                    "that with task_finish, task_fail or task_cancel. Nothing was changed."
+                )
+            statuses[name] = fields["status"]
+    return statuses
 
 
 async def claim_item(
