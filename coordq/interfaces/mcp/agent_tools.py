@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, InvalidArguments, Refused
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.plan_tools import claim_item
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
@@ -113,6 +113,10 @@ async def task_claim(
     if session:
         session.keep_claim(task, lease)
         note = "It is yours until you end it or exit."
+    if task.attempt > 1:
+        with suppress(CoordqError):  # the agent has the claim, and must hear of it
+            if error := (await ctx.client.tasks.get(task.id)).error:
+                answer["last_error"] = str(error.get("message", ""))[:1000]
     facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
     return {"claimed": True, **facts, **answer, "note": note}
 

@@ -19,6 +19,7 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.model import ENDED_STATUSES
 from coordq.errors import Conflict, CoordqError, NotFound, suppress_errors
 from coordq.interfaces.mcp.context import ToolContext
+from coordq.interfaces.mcp.task_tools import RESULT_TTL_S, task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
 from coordq.work.tasks.spec import PRIORITIES
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.5
 CONFLICTS_SHOWN: Final = 5
+OUTCOME_CHARS: Final = 2000
 _SUMMARY: Final = ("id", "title", "status", "assignee", "after")
 _CLAIMABLE: Final = ("todo", "queued", "running", "blocked")
 """In the order in which they are tried. The last two are free only if their agent is gone."""
@@ -39,7 +41,7 @@ async def plan_show(
     ctx: ToolContext,
     *,
     plan: Annotated[str, "Without it, the names of all plans are returned."] = "",
-    item: Annotated[str, "Show all fields of this item."] = "",
+    item: Annotated[str, "Show all fields of this item, and its result or error."] = "",
     status: Annotated[str, "Only items with this status."] = "",
     offset: Annotated[int, Field(ge=0)] = 0,
     limit: Annotated[int, Field(ge=1, le=500)] = 50,
@@ -49,7 +51,9 @@ async def plan_show(
         return {"plans": [one.name for one in await ctx.client.plans.list()]}
     async with await ctx.client.plans.open(plan, me="mcp", create=False) as replica:
         if item:
-            return without_empty(**replica[item].to_dict())
+            return without_empty(
+                **replica[item].to_dict(), outcome=await _outcome(ctx, replica[item])
+            )
         items, conflicts = replica.items(), await replica.conflicts()
         chosen = [one for one in items if status in {"", one.status}]
         return without_empty(
@@ -61,6 +65,16 @@ async def plan_show(
                 for one in conflicts[-CONFLICTS_SHOWN:]
             ],
         ) | {"items": [_summary(one) for one in chosen[offset : offset + limit]]}
+
+
+async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
+    """What task_result says about the item's run, or why it cannot: the record may have expired."""
+    if not item.run:
+        return {}
+    try:
+        return {"id": item.run, **await task_result(ctx, id=item.run, max_chars=OUTCOME_CHARS)}
+    except CoordqError as error:
+        return {"unavailable": error.message}
 
 
 def _summary(item: PlanItem) -> Answer:
@@ -101,7 +115,10 @@ async def plan_edit(
         started, refused = {}, {}
         for name in start:
             try:
-                started[name] = (await replica.start(name)).id
+                one = replica[name]
+                is_default = one.task and "result_ttl" not in one.options
+                options: Answer = {"result_ttl": RESULT_TTL_S} if is_default else {}
+                started[name] = (await replica.start(one, **options)).id
             except CoordqError as error:  # the edits and the other starts stay
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
@@ -134,7 +151,9 @@ async def claim_item(
                 with suppress_errors(*(() if item else (Conflict, NotFound))):  # changed meanwhile
                     fields = without_empty(**one.to_dict() | {"status": None, "assignee": None})
                     if task := await replica.claim(one, lease=lease):
-                        return task, {"item": fields}
+                        earlier = filter(None, map(replica.get, one.after))
+                        outcomes = {each.id: await _outcome(ctx, each) for each in earlier}
+                        return task, without_empty(item=fields, earlier_items=outcomes)
             if monotonic() >= deadline:
                 counts = dict(Counter(one.status for one in replica))
                 note = "No item is free, fits your profile, and has all its `after` done."

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import coordq
+from coordq import Client
 from tests.interfaces.mcp.support import MCPServerProcess
 
 pytestmark = pytest.mark.integration
@@ -45,3 +46,26 @@ async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
         assert edited["started"]["b"] != run
         assert (await call("plan_show", plan="again"))["counts"] == {"todo": 1, "queued": 1}
         assert (await call("task_claim", plan="again"))["item"]["id"] == "a"
+
+
+async def test_results_and_errors_of_items_reach_the_next_agent(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """They are kept for a day, since a model needs longer than the ten minutes of other tasks."""
+    items = {"a": {}, "b": {"after": ["a"]}, "c": {"task": "build", "options": {"queue": "none"}}}
+    async with server.connect("ada") as call:
+        await call("agent_register")
+        edited = await call("plan_edit", plan="results", items=items, start=["c"])
+        first = await call("task_claim", plan="results")
+        await call("task_finish", token=first["token"], result={"table": "refunds"})
+        for run in first["id"], edited["started"]["c"]:
+            assert client.tasks.get(run).spec.result_ttl == 86_400
+
+        second = await call("task_claim", plan="results")
+        assert second["earlier_items"]["a"]["result"] == {"table": "refunds"}
+        await call("task_fail", token=second["token"], error="no access")
+        third = await call("task_claim", plan="results", wait=30)
+        assert third["last_error"] == "no access"
+        await call("task_fail", token=third["token"], error="still none", retry=False)
+        shown = await call("plan_show", plan="results", item="b")
+        assert "still none" in shown["outcome"]["error"]

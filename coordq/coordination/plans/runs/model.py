@@ -12,6 +12,8 @@ ENDED_STATUSES: Final = ("done", "failed", "cancelled")
 CLAIM_TASK: Final = "plan-item"
 CLAIM_QUEUE: Final = "plan-items"
 """Name and queue of the task that stands for a claimed item. No worker runs it."""
+CLAIM_RESULT_TTL_S: Final = 86_400
+"""Agents read the result of an item when they get to those that come after it."""
 PROGRESS_STEP: Final = 5
 """An item's progress follows in steps of so many percent, so that a run makes few edits."""
 

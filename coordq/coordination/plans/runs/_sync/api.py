@@ -28,6 +28,7 @@ from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, wi
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import (
     CLAIM_QUEUE,
+    CLAIM_RESULT_TTL_S,
     CLAIM_TASK,
     ENDED_STATUSES,
     ItemRun,
@@ -157,7 +158,9 @@ class PlanTasks(PlanView, APIBase):
             )
         self._check_ready(fields, again=again)
         if run is None or start.replaces:
-            options = DEFAULTS.merge(queue=CLAIM_QUEUE, estimate=fields["estimate"] or 0)
+            options = DEFAULTS.merge(
+                queue=CLAIM_QUEUE, estimate=fields["estimate"] or 0, result_ttl=CLAIM_RESULT_TTL_S
+            )
             args = {"plan": self._replicator.name, "item": name}
             request = self._runs.task_request(CLAIM_TASK, args, options)
             run = self._started_run(name, self._runs.start_task(start, request))
