@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.5
 CONFLICTS_SHOWN: Final = 5
+REASONS_SHOWN: Final = 5
 OUTCOME_CHARS: Final = 2000
 _SUMMARY: Final = ("id", "title", "status", "assignee", "after")
 _CLAIMABLE: Final = ("todo", "queued", "running", "blocked")
@@ -156,8 +157,15 @@ async def claim_item(
                         return task, without_empty(item=fields, earlier_items=outcomes)
             if monotonic() >= deadline:
                 counts = dict(Counter(one.status for one in replica))
-                note = "No item is free, fits your profile, and has all its `after` done."
-                return None, {"note": "Another agent has it." if item else note, "counts": counts}
+                left = (
+                    [replica[item]]
+                    if item
+                    else [one for one in replica if one.status not in {"done", "cancelled"}]
+                )
+                left.sort(key=lambda one: bool(_waits_for(replica, one)))  # the causes first
+                reasons = {one.id: _why_not(replica, one, me) for one in left[:REASONS_SHOWN]}
+                note = "No item is free for you now." if left else "No item is left to do."
+                return None, without_empty(note=note, counts=counts, reasons=reasons)
             await asyncio.sleep(POLL_S)
             await replica.refresh()
 
@@ -177,6 +185,26 @@ def _candidates(plan: AsyncPlan, me: AgentView) -> list[PlanItem]:
     return sorted(
         fitting, key=lambda one: (_CLAIMABLE.index(one.status) > 1, PRIORITIES.index(one.priority))
     )
+
+
+def _waits_for(plan: AsyncPlan, item: PlanItem) -> list[str]:
+    statuses = {one: plan[one].status if one in plan else "not in the plan" for one in item.after}
+    return [f"{one} ({status})" for one, status in statuses.items() if status != "done"]
+
+
+def _why_not(plan: AsyncPlan, item: PlanItem, me: AgentView) -> str:
+    """Says why an agent did not get an item."""
+    if item.run and item.status in {"running", "blocked"}:
+        return f"{item.assignee or 'A worker'} has it."
+    if item.status != "todo" and not (item.run and item.status == "queued"):
+        return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
+    if waits_for := _waits_for(plan, item):
+        return f"It comes after {', '.join(waits_for):.200}."
+    if not item.run and (item.task or item.flow):
+        return "It has a task or flow: enqueue that with `start` of plan_edit."
+    if item.role not in {None, me.role} or not me.capabilities.issuperset(item.capabilities):
+        return f"It needs {without_empty(role=item.role, capabilities=list(item.capabilities))}."
+    return f"It waits for a retry or a worker. Ask task_why about {item.run}."
 
 
 TOOLS: Final = (Tool(plan_show, "reads"), Tool(plan_edit, "removes"))

@@ -69,3 +69,30 @@ async def test_results_and_errors_of_items_reach_the_next_agent(
         await call("task_fail", token=third["token"], error="still none", retry=False)
         shown = await call("plan_show", plan="results", item="b")
         assert "still none" in shown["outcome"]["error"]
+
+
+async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) -> None:
+    """Most of these items never become free by waiting."""
+    items = {
+        "late": {"after": ["tpyo"]},
+        "held": {},
+        "odd": {"status": "pending"},
+        "job": {"task": "build"},
+        "rust": {"capabilities": ["rust"]},
+    }
+    expected = {
+        "held": "ada has it",
+        "odd": "status is pending",
+        "job": "`start` of plan_edit",
+        "rust": "needs {'capabilities': ['rust']}",
+        "late": "after tpyo (not in the plan)",
+    }
+    async with server.connect("ada") as call:
+        await call("agent_register")
+        await call("plan_edit", plan="stuck", items=items)
+        await call("task_claim", plan="stuck")
+        reasons = (await call("task_claim", plan="stuck"))["reasons"]
+        assert [name for name, text in expected.items() if text not in reasons[name]] == []
+        assert list(reasons)[-1] == "late"
+        await call("plan_edit", plan="stuck", items=dict.fromkeys(items))
+        assert (await call("task_claim", plan="stuck"))["note"] == "No item is left to do."
