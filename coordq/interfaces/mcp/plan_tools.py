@@ -147,6 +147,8 @@ async def claim_item(
     """Claims an item, or the next one that fits. Returns its task, and what to tell the agent."""
     deadline = monotonic() + wait
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
+        if item and ((one := replica[item]).status in ENDED_STATUSES or one.task or one.flow):
+            raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, one, me)}")
         while True:
             for one in [replica[item]] if item else _candidates(replica, me):
                 with suppress_errors(*(() if item else (Conflict, NotFound))):  # changed meanwhile

@@ -96,3 +96,15 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
         assert list(reasons)[-1] == "late"
         await call("plan_edit", plan="stuck", items=dict.fromkeys(items))
         assert (await call("task_claim", plan="stuck"))["note"] == "No item is left to do."
+
+
+async def test_errors_name_the_tool_to_use_next(server: MCPServerProcess) -> None:
+    """A model cannot pass `again=True` or call `client.plans.open`."""
+    items = {"old": {"status": "done"}, "job": {"task": "build"}}
+    async with server.connect("ada") as call:
+        await call("agent_register")
+        await call("plan_edit", plan="hints", items=items)
+        for item, tool in {"old": "plan_edit", "job": "plan_edit", "tpyo": "plan_show"}.items():
+            assert tool in await call.error("task_claim", plan="hints", item=item)
+        assert "plan_show" in await call.error("task_claim", plan="hnits")
+        assert "agent_list" in await call.error("message_send", to="nobody", body="hello")
