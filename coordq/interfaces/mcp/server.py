@@ -18,7 +18,7 @@ from starlette.types import ASGIApp
 import coordq
 from coordq.base.json_fields import plain
 from coordq.base.wording import did_you_mean
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.interfaces.http_server import LOCAL_CALLER, Caller
 from coordq.interfaces.mcp import agent_tools, memory_tools, plan_tools, task_tools
 from coordq.interfaces.mcp.context import StdioSession, ToolContext
@@ -123,6 +123,8 @@ class ToolServer:
             ctx = ToolContext(await self.client(), caller, self._session)
             return _result(await tool.function(ctx, **arguments))
         except CoordqError as error:
+            if self._session and isinstance(error, StaleClaim | TaskCancelled):
+                self._session.claims.pop((params.arguments or {}).get("token", ""), None)
             return _error(error.code, error.message + _HINTS.get(error.code, ""))
         except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
             _log.exception("the tool %s failed", name)

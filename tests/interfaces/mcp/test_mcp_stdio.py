@@ -95,6 +95,19 @@ async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client,
     assert (task.result(), task.get().attempt) == (1, 1)
 
 
+async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
+    client: Client, url: str
+) -> None:
+    """The next renewal, which would notice it too, may be hours away."""
+    task = client.tasks.enqueue("review")
+    async with over_stdio(url, "--me", "ada") as call:
+        await call("agent_register")
+        claim = await call("task_claim", lease=3600)
+        task.cancel()
+        assert "task-cancelled" in await call.error("task_progress", token=claim["token"])
+        assert "unfinished" not in await call("task_claim")
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["term", "kill"])
 def test_the_task_of_a_server_that_is_ended_goes_to_the_next_agent(
     client: Client, url: str, number: int
