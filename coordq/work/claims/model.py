@@ -23,6 +23,8 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.payload import PAYLOAD_MAX, dump_args
 
+PLAN_ITEMS_QUEUE: Final = "plan-items"
+"""The queue of the tasks that stand for claims of a plan's items. No worker serves it."""
 LEASE_MIN_MS: Final = 100
 LEASE_MAX_MS: Final = 12 * 3_600_000
 

@@ -9,6 +9,7 @@ from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import closest, join_names
 from coordq.work.claims.calls import Claimant
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
 from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
@@ -165,6 +166,8 @@ def _explain_ready(
     queue = details.queue
     if queue.paused:
         return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
+    if task.queue == PLAN_ITEMS_QUEUE:
+        return "It stands for an item of a plan, and waits for an agent to claim that item."
     if not outside and (unserved := explain_unserved(task.queue, task.spec.route, workers)):
         return unserved
     serving = [worker for worker in workers if task.queue in _queues_of(worker)]

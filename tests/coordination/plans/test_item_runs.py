@@ -15,6 +15,7 @@ from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
 from coordq.errors import Conflict, RedisFull, StaleClaim, TaskCancelled
 from tests.coordination.plans.plan_fleet import PlanFleet, settle
+from tests.fixtures.commands import Shell
 from tests.raising import raises_code
 from tests.servers import Server
 
@@ -222,3 +223,17 @@ def test_a_claim_that_cannot_be_made_enqueues_nothing(fleet: PlanFleet) -> None:
             ada.claim(item, lease=lease)
 
     assert not fleet.client.tasks.list()
+
+
+def test_nobody_is_told_to_start_a_worker_for_a_released_item(
+    client: coordq.Client, shell: Shell
+) -> None:
+    """A worker for that queue is just what the guide warns of."""
+    with client.plans.open("release", me="ada") as plan:
+        plan.add("a")
+        (claim := claimed(plan)).release()
+
+    assert "waits for an agent to claim" in client.tasks.why(claim.id)
+    report = shell("doctor").output
+    assert "queues" in report
+    assert "plan-item" not in report

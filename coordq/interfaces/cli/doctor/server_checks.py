@@ -21,6 +21,7 @@ from coordq.interfaces.cli.doctor import (
 )
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.cli.views.text_format import format_number, format_size, one_line
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -264,7 +265,7 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
         ready = pluralize(queue.ready, "ready task")
         if queue.paused and queue.ready:
             yield f"{queue.name} is paused with {ready}"
-        elif queue.ready and queue.name not in served:
+        elif queue.ready and queue.name not in {*served, PLAN_ITEMS_QUEUE}:
             yield f"no worker runs tasks of {queue.name}, which has {ready}"
         if queue.max_backlog and queue.backlog >= queue.max_backlog:
             waiting, high = format_number(queue.backlog), format_number(queue.max_backlog)

@@ -12,6 +12,7 @@ from coordq.engine import keys
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, finding
 from coordq.work.claims._sync.claim_next import active_claimants
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.explain.sentences import explain_unserved
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def _claimants(client: Client) -> set[Claimant]:
 def _why_unserved(
     queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
 ) -> str:
-    is_claimed = any(one.takes(queue, route) for one in claimants)
+    is_claimed = queue == PLAN_ITEMS_QUEUE or any(one.takes(queue, route) for one in claimants)
     return "" if is_claimed else explain_unserved(queue, route, workers)
 
 
