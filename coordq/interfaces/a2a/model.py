@@ -67,13 +67,18 @@ def make_card(agent: AgentView, url: str, *, needs_token: bool) -> a2a.AgentCard
 def choose_skill(agent: AgentView, request: a2a.SendMessageRequest) -> str:
     """The task that a message asks for: by its metadata, else the only one or the agent's name."""
     skills = skills_of(agent)
+    if not skills:
+        raise InvalidParamsError(
+            f"Agent {agent.name!r} is {agent.state} and has registered no tasks, so it takes no "
+            "messages now. Choose another agent, or wait until its card has a skill."
+        )
     metadata = MessageToDict(request.metadata) | MessageToDict(request.message.metadata)
     skill = metadata.get("skill", skills[0] if len(skills) == 1 else agent.name)
     if skill not in skills:
         problem = f"has no skill {skill!r:.80}" if "skill" in metadata else "has no default skill"
         raise InvalidParamsError(
             f"Agent {agent.name!r} {problem}. Name one in the metadata of the message, as "
-            f'{{"skill": NAME}}. It has: {", ".join(skills) or "none"}.'
+            f'{{"skill": NAME}}. It has: {", ".join(skills)}.'
         )
     return str(skill)
 

@@ -289,3 +289,14 @@ async def test_a_request_ends_when_its_caller_hangs_up(url: str, client: coordq.
 
         await asyncio.wait_for(request, 60)
     assert client.tasks.get(task.id).state == "ready"
+
+
+async def test_a_caller_is_told_that_an_agent_without_tasks_is_offline(
+    client: coordq.Client, url: str
+) -> None:
+    """The user of a coding agent has closed it. Naming a skill would not help."""
+    client.agents.register("coder")
+    client.agents.unregister("coder")
+    async with served(url) as http:
+        reply = await http.post("/agents/coder", json=sending(metadata={}))
+    assert "'coder' is offline" in reply.json()["error"]["message"]
