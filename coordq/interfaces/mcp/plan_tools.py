@@ -111,12 +111,14 @@ async def plan_edit(
         replica.update(items)
         for name, status in statuses.items():
             await replica.detach(name)  # or the run would overwrite the status
-            replica[name].update(status=status)
+            fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
+            replica[name].update(status=status, **fresh)
         await replica.sync()
         started, refused = {}, {}
         for name in start:
             try:
-                one = replica[name]
+                if (one := replica[name]).status in ENDED_STATUSES:
+                    raise Conflict(f"Item {name!r} is {one.status}. To repeat it, set it to todo.")
                 is_default = one.task and "result_ttl" not in one.options
                 options: Answer = {"result_ttl": RESULT_TTL_S} if is_default else {}
                 started[name] = (await replica.start(one, **options)).id

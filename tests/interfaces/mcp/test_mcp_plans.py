@@ -41,10 +41,14 @@ async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
         await call("task_fail", token=first["token"], error="unclear", retry=False)
         await call("task_cancel", id=run)
 
+        refused = await call("plan_edit", plan="again", start=["b"])
+        assert "set it to todo" in refused["not_started"]["b"]["message"]
+
         todo = {"a": {"status": "todo"}, "b": {"status": "todo"}}
         edited = await call("plan_edit", plan="again", items=todo, start=["b"])
         assert edited["started"]["b"] != run
         assert (await call("plan_show", plan="again"))["counts"] == {"todo": 1, "queued": 1}
+        assert "assignee" not in await call("plan_show", plan="again", item="a")
         assert (await call("task_claim", plan="again"))["item"]["id"] == "a"
 
 
