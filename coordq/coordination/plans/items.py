@@ -179,7 +179,8 @@ def item_writes(
         elif field == "reads":
             yield from _read_writes(generation, state, _texts(item, field, value))
         else:
-            hint = did_you_mean(field, (*_FIELDS, "fields", "reads")) or "."
+            meant = "after" if field.startswith(("dep", "blocked", "needs", "requires")) else field
+            hint = did_you_mean(meant, (*_FIELDS, "fields", "reads")) or "."
             raise InvalidInput(
                 f"Items have no field {field!r:.60}{hint} Put your own in fields={{...}}.",
                 code="invalid-plan-edit",

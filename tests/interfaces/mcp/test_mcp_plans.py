@@ -112,3 +112,13 @@ async def test_errors_name_the_tool_to_use_next(server: MCPServerProcess) -> Non
             assert tool in await call.error("task_claim", plan="hints", item=item)
         assert "plan_show" in await call.error("task_claim", plan="hnits")
         assert "agent_list" in await call.error("message_send", to="nobody", body="hello")
+
+
+@pytest.mark.parametrize("field", ["depends_on", "dependencies", "blockedBy"])
+async def test_a_dependency_under_another_name_is_pointed_to_after(
+    server: MCPServerProcess, field: str
+) -> None:
+    """Tasks have `depends_on`. In an item's `fields` it would be stored, and have no effect."""
+    async with server.connect("ada") as call:
+        error = await call.error("plan_edit", plan="names", items={"b": {field: ["a"]}})
+    assert "did you mean 'after'" in error
