@@ -120,6 +120,10 @@ async def task_claim(
     if session:
         session.keep_claim(task, lease)
         note = "It is yours until you end it or exit."
+    if task.attempt > 1:
+        with suppress(CoordqError):  # the agent has the claim, and must hear of it
+            if error := (await ctx.client.tasks.get(task.id)).error:
+                answer["last_error"] = str(error.get("message", ""))[:1000]
     facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
     return {"claimed": True, **facts, **answer, "note": note}
 

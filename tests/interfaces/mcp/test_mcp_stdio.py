@@ -75,7 +75,7 @@ def test_three_clients_finish_a_plan_once_although_one_is_killed(
         assert sorted(item for item, _ in finishers) == sorted(names)
         plan.refresh()
         for item, name in finishers:
-            assert (plan[item].status, client.tasks.result(plan[item].run)) == ("done", name)
+            assert (plan[item].status, client.tasks.result(str(plan[item].run))) == ("done", name)
         ((item, task_id),) = re.findall(r"claimed (\S+) as (\S+)", victim.log())
         assert plan[item].run == task_id
         assert client.agents.get("eve").state == "offline"
@@ -94,6 +94,19 @@ async def test_a_claim_outlives_its_lease_while_the_client_lives(client: Client,
         await call("task_finish", token=claim["token"], result=1)
         assert "unfinished" not in await call("task_claim")
     assert (task.result(), task.get().attempt) == (1, 1)
+
+
+async def test_a_client_is_not_reminded_of_a_task_that_it_was_told_to_stop(
+    client: Client, url: str
+) -> None:
+    """The next renewal, which would notice it too, may be hours away."""
+    task = client.tasks.enqueue("review")
+    async with over_stdio(url, "--me", "ada") as call:
+        await call("agent_register")
+        claim = await call("task_claim", lease=3600)
+        task.cancel()
+        assert "task-cancelled" in await call.error("task_progress", token=claim["token"])
+        assert "unfinished" not in await call("task_claim")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["term", "kill"])
@@ -125,7 +138,9 @@ def test_the_task_of_a_server_that_is_ended_goes_to_the_next_agent(
         server.send_signal(number)
         assert server.wait(60) == (0 if number == signal.SIGTERM else -number)
 
-    assert wait_until(lambda: client.tasks.claim(me="bob")).id == task.id
+    claimed = client.tasks.claim(me="bob", wait=60)
+    assert claimed
+    assert claimed.id == task.id
 
 
 async def test_a_server_that_starts_without_redis_says_so_and_recovers(

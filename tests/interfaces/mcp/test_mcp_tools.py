@@ -13,6 +13,7 @@ import pytest
 
 import coordq
 from coordq import Client
+from coordq.coordination.memory.records import ExpertVote
 from coordq.errors import AskFailed
 from tests.fixtures.commands import Shell
 from tests.interfaces.mcp.support import TOKENS, MCPServerProcess
@@ -53,7 +54,9 @@ async def test_the_tools_are_those_of_the_guide_and_none_approves(
     assert [one.name for one in tools] == re.findall(r"(?m)^\| `(\w+)`", read_page("agents/mcp"))
     assert len(tools) <= 20
     assert not [one for one in tools if re.search("approv|reject|signal", one.name)]
-    assert reading == [one.name for one in tools if one.annotations.read_only_hint]
+    assert reading == [
+        one.name for one in tools if one.annotations and one.annotations.read_only_hint
+    ]
     assert all(one.description for one in tools)
 
 
@@ -94,7 +97,8 @@ async def test_decisions_are_found_by_their_agreement(
     server: MCPServerProcess, client: Client
 ) -> None:
     """An agent needs the dissent as well as the decision."""
-    votes = [("ada", True, ""), ("bob", True, ""), ("eve", False, "too slow")]
+    votes = [ExpertVote(name, agrees=True) for name in ("ada", "bob")]
+    votes.append(ExpertVote("eve", agrees=False, reason="too slow"))
     client.memory.consensus("Use Postgres", votes, "We know it")
     async with server.connect() as call:
         data = {"votes": {"for": 1, "against": 3}}
