@@ -8,21 +8,17 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, Literal, get_args
 
 from coordq.base.ids import is_id
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 
-TYPES: Final = (
-    "working",
-    "episodic",
-    "semantic",
-    "procedural",
-    "refinement_trace",
-    "expert_consensus",
-)
+EntryType = Literal[
+    "working", "episodic", "semantic", "procedural", "refinement_trace", "expert_consensus"
+]
+TYPES: Final[tuple[str, ...]] = get_args(EntryType)
 TIERS: Final = ("hot", "warm", "cold")
 GLOBAL: Final = "global"
 TAGS_MAX: Final = 32

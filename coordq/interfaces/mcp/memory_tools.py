@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from pydantic import Field
 
+from coordq.coordination.memory.validation import EntryType
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, shortened, without_empty
 
@@ -17,9 +18,6 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.api import AsyncMemoryAPI
     from coordq.coordination.memory.model import MemoryEntry
 
-EntryType = Literal[
-    "working", "episodic", "semantic", "procedural", "refinement_trace", "expert_consensus"
-]
 Fraction = Annotated[float, Field(ge=0, le=1)]
 Limit = Annotated[int, Field(ge=1, le=100)]
 MaxChars = Annotated[int, Field(ge=1), "Longer texts are cut."]

@@ -15,13 +15,13 @@ from coordq.base.names import KEY_MAX, NAME, check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import has_shape
 from coordq.errors import InvalidInput
+from coordq.work.tasks.spec import PRIORITIES
 
 EDIT_BYTES_MAX: Final = 256 * 1024
 TITLE_MAX: Final = 1000
 DEPTH_MAX: Final = 32
 AMOUNT_MAX: Final = 2**53
 TIME_MAX_MS: Final = 2**47
-PRIORITIES: Final = ("critical", "high", "normal", "low")
 SHARED_KINDS: Final = ("register", "map", "set", "counter")
 _SHOWN_MAX: Final = 4096
 
