@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.5
 CONFLICTS_SHOWN: Final = 5
 _SUMMARY: Final = ("id", "title", "status", "assignee", "after")
-_CLAIMABLE: Final = ("todo", "queued", "running", "blocked")
-"""In the order in which they are tried. The last two are free only if their agent is gone."""
+_HELD: Final = ("running", "blocked")
+"""Items with these statuses are tried last, since they are free only if their agent is gone."""
 
 
 async def plan_show(
@@ -127,16 +127,14 @@ def _candidates(plan: AsyncPlan, me: AgentView) -> list[PlanItem]:
     fitting = [
         one
         for one in plan
-        if one.status in _CLAIMABLE
+        if one.status in ("todo", "queued", *_HELD)
         and (one.run or one.status == "todo")  # else somebody has set the status by hand
         and one.task is one.flow is None
         and one.role in {None, me.role}
         and me.capabilities.issuperset(one.capabilities)
         and done.issuperset(one.after)
     ]
-    return sorted(
-        fitting, key=lambda one: (_CLAIMABLE.index(one.status) > 1, PRIORITIES.index(one.priority))
-    )
+    return sorted(fitting, key=lambda one: (one.status in _HELD, PRIORITIES.index(one.priority)))
 
 
 TOOLS: Final = (Tool(plan_show, "reads"), Tool(plan_edit, "removes"))
