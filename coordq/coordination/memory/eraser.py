@@ -91,7 +91,8 @@ class MemoryEraser:
 
     async def _forget_outcome(self, entry_id: str) -> None:
         """Else the summary of a task would take the place of a rule's entry in `past_work`."""
-        if not await self._has_tag(entry_id, TASK_EVENT_TAG):
+        known = await self._cold.states([entry_id.encode()])
+        if not known or TASK_EVENT_TAG not in known[0].tags:
             return
         try:
             data = (await self._cold.get(entry_id)).data
@@ -102,8 +103,3 @@ class MemoryEraser:
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
             await self._engine.run(forget_summary(task_id, version))
-
-    async def _has_tag(self, entry_id: str, tag: str) -> bool:
-        """Whether an entry of any tier has a tag. It does not need the cold store."""
-        state = await self._cold.command("HGET", memory_keys.memory_known, entry_id)
-        return tag.encode() in (state or b"").rpartition(b" ")[2].split(b",")

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
@@ -124,6 +124,12 @@ class ColdTier:
         if not valid:
             raise calls.not_found(entry_id)
         return valid[0]
+
+    def states(self, ids: Sequence[bytes]) -> list[MemoryEntry]:
+        """Returns the entries of any tier that Redis knows, without their texts."""
+        states = self.command("HMGET", memory_keys.memory_known, *ids) if ids else []
+        known = [pair for pair in zip(ids, states, strict=True) if pair[1]]
+        return read_each("memory entry", tier_calls.without_text, known)
 
     def page(self, after_id: str, limit: int, where: RowFilter) -> list[MemoryRow]:
         """Returns the next rows of the store in the order of their ids; some may be out of date."""

@@ -90,10 +90,7 @@ class TierMover:
             store, _ = cold.open()
             if store is None or not cold.blocking(store.get, [entry_id]):
                 return
-            state = cold.command("HGET", memory_keys.memory_known, entry_id)
-            known = [(entry_id.encode(), state)] if state else []
-            entries = read_each("memory entry", tier_calls.without_text, known)
-            lasting = [one for one in entries if one.tier != "hot"]
+            lasting = [one for one in cold.states([entry_id.encode()]) if one.tier != "hot"]
             self._copy(store, self._with_texts(store, lasting))
         except CoordqError as error:
             _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
@@ -178,11 +175,8 @@ class TierMover:
 
         Then Redis alone hides the entry, and it is found again without a change to the store.
         """
-        ids = [one.entry.superseded_by for one in found if one.entry.superseded_by]
-        states = self._cold.command("HMGET", memory_keys.memory_known, *ids) if ids else []
-        known = [(one.encode(), state) for one, state in zip(ids, states, strict=True) if state]
-        successors = read_each("memory entry", tier_calls.without_text, known)
-        lasting = {one.id for one in successors if one.tier != "hot"}
+        successors = [one.entry.superseded_by.encode() for one in found if one.entry.superseded_by]
+        lasting = {one.id for one in self._cold.states(successors) if one.tier != "hot"}
         copies = [
             one
             if one.entry.superseded_by in lasting
@@ -209,9 +203,7 @@ class TierMover:
         now_ms, room = self._time_and_room(sized)
         for batch in chunks(ids, BATCH):
             store, status = cold.open()
-            states = cold.command("HMGET", memory_keys.memory_known, *batch)
-            known = [pair for pair in zip(batch, states, strict=True) if pair[1]]
-            entries = read_each("memory entry", tier_calls.without_text, known)
+            entries = cold.states(batch)
             found = self._with_texts(store, [e for e in entries if e.tier == "cold"])
             warm += [(one.entry, _size(one)) for one in found]
             staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
