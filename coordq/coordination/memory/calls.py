@@ -175,11 +175,6 @@ def forget(entry_id: str) -> Call[tuple[int, int]]:
     return Call("memory/forget", SHARD, (new_id(), entry_id), lambda it: (it[0], int(it[1])))
 
 
-def read(ids: Sequence[str]) -> Call[list[StoredEntry]]:
-    """Returns those of the first entries whose text is in Redis; see `read_page`."""
-    return Call("memory/read", SHARD, tuple(ids[:PAGE]), read_rows)
-
-
 def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
     """Reads up to PAGE entries or 1 MB. Returns how many ids that were, and the entries found."""
     return Call("memory/read", SHARD, tuple(ids[:PAGE]), lambda rows: (len(rows), read_rows(rows)))

@@ -122,7 +122,8 @@ class ColdTier:
 
     async def get(self, entry_id: str) -> MemoryEntry:
         """Returns an entry of any tier. Raises NotFound (memory-entry-not-found)."""
-        if found := await self._engine.run(calls.read([entry_id])):
+        _, found = await self._engine.run(calls.read_page([entry_id]))
+        if found:
             return found[0].entry
         store, _ = await self.open()
         rows = {} if store is None else await self.blocking(store.get, [entry_id])

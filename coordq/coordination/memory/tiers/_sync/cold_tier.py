@@ -115,7 +115,8 @@ class ColdTier:
 
     def get(self, entry_id: str) -> MemoryEntry:
         """Returns an entry of any tier. Raises NotFound (memory-entry-not-found)."""
-        if found := self._engine.run(calls.read([entry_id])):
+        _, found = self._engine.run(calls.read_page([entry_id]))
+        if found:
             return found[0].entry
         store, _ = self.open()
         rows = {} if store is None else self.blocking(store.get, [entry_id])
