@@ -286,8 +286,7 @@ class MemoryAPI(WorkHistoryAPI):
         With "cold" it raises ColdStoreUnreachable or WrongColdStore rather than return a part.
         """
         where = replace(
-            self._filter(tags, scope),
-            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
+            self._filter(tags, scope, type),
             min_importance=validation.check_fraction("min_importance", min_importance),
         )
         chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
@@ -401,8 +400,7 @@ class MemoryAPI(WorkHistoryAPI):
         min_agreement: the least share of votes for the decision, from 0 to 1.
         """
         where = replace(
-            self._filter(tags, scope),
-            types=("expert_consensus",),
+            self._filter(tags, scope, "expert_consensus"),
             min_agreement=validation.check_fraction("min_agreement", min_agreement),
         )
         found = self._search(MemorySearch(text, where, limit, TIERS))
@@ -469,8 +467,7 @@ class MemoryAPI(WorkHistoryAPI):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
-        types = tuple(check_choice("type", one, TYPES) for one in one_or_many(type))
-        where = replace(self._filter(tags, scope), types=types, with_hidden=superseded)
+        where = replace(self._filter(tags, scope, type), with_hidden=superseded)
         after = "" if cursor is None else validation.check_id(cursor)
         whole("limit", limit, 1, LIMIT_MAX)
         self._expire()
@@ -549,10 +546,11 @@ class MemoryAPI(WorkHistoryAPI):
             )
         return self._own_scopes()[str(scope)]
 
-    def _filter(self, tags: object, scope: object) -> RowFilter:
+    def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
         scopes = one_or_many(scope) or (GLOBAL, *self._own_scopes())
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(map(self._scope, scopes)),
             tags=validation.check_tags(tags),
+            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
         )
