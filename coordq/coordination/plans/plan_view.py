@@ -73,8 +73,7 @@ class PlanView:
 
         Raises NotFound (plan-item-not-found).
         """
-        with self._replica.lock:
-            self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
+        self.update({self[item].id: None})
 
     def get(self, item: str) -> PlanItem | None:
         """The item with this id, or None."""
