@@ -179,7 +179,7 @@ class ShardClient:
 
     def requeue(self, *ids: str) -> list[str]:
         """Make ended and scheduled tasks ready."""
-        return self.engine.run(calls.requeue_tasks(ids))
+        return [answer for answer, _ in self.engine.run(calls.requeue_tasks(ids))]
 
     def delete(self, *ids: str) -> int:
         """Delete ended tasks."""

@@ -65,7 +65,7 @@ def test_a_successful_task_needs_permission(shard: ShardClient) -> None:
 
     assert shard.requeue(task_id) == ["succeeded"]
     call = requeue_tasks([task_id], states=frozenset({TaskState.SUCCEEDED}))
-    assert shard.run(call) == ["ok"]
+    assert shard.run(call) == [("ok", "")]
 
 
 def test_unknown_and_unrecognized_ids_are_reported(shard: ShardClient) -> None:

@@ -116,7 +116,7 @@ async def requeue_and_warn(
     engine: AsyncEngine, ids: Sequence[str], states: frozenset[TaskState]
 ) -> list[str]:
     """Requeues tasks of one shard, and logs a warning for each flow that does not go on now."""
-    answers = await engine.run(calls.requeue_with_flows(ids, states=states))
+    answers = await engine.run(calls.requeue_tasks(ids, states=states))
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
             flow = await features.load_operation_async("get_flow_view")(

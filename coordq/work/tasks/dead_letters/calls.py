@@ -15,22 +15,12 @@ RETRYABLE: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED, TaskState.S
 
 def requeue_tasks(
     ids: Sequence[str], *, states: frozenset[TaskState] = RETRYABLE
-) -> Call[list[str]]:
+) -> Call[list[tuple[str, str]]]:
     """Make up to 500 tasks of one shard ready again, with no attempts and crashes counted.
 
     The reply gives "ok", "missing" or "foreign" for each id, or the state from which it is not
-    allowed.
+    allowed. Each answer comes with the flow that does not go on at once, or "".
     """
-    call = requeue_with_flows(ids, states=states)
-    return Call(
-        call.script, call.shard, call.args, lambda reply: [one for one, _ in call.read(reply)]
-    )
-
-
-def requeue_with_flows(
-    ids: Sequence[str], *, states: frozenset[TaskState]
-) -> Call[list[tuple[str, str]]]:
-    """Like `requeue_tasks`; each answer has the flow that does not go on at once, or ""."""
     letters = "".join(sorted(state.letter for state in states))
 
     def read(reply: Any) -> list[tuple[str, str]]:
