@@ -15,7 +15,6 @@ An empty group stands for all. The answers are stored under the `id` of the comm
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -36,8 +35,6 @@ GONE_S: Final = 10.0
 
 Message = dict[str, Any]
 Say = Callable[[str], Awaitable[None]]
-
-_log = logging.getLogger("coordq.spawner")
 
 
 class CommandHandler:
