@@ -463,3 +463,29 @@ def test_bad_input_changes_nothing(call: Any, code: str, message: str) -> None:
     assert caught.value.code == code
     assert message in caught.value.message
     assert (ada.unsent, ada.digest()) == (0, bob.digest())
+
+
+def test_an_edit_of_several_items_is_repeated_after_a_trim() -> None:
+    """The writes to all of its items are made again, not only those to the first."""
+    ada, bob = pair()
+    ada.plan.add("tests")
+    exchange(ada, bob)
+    bob.plan.update({"docs": {"progress": 40}, "tests": {"progress": 60}})
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert [item.progress for item in ada.plan] == [40, 60]
+    assert sides(ada) == []
+
+
+def test_adding_one_item_does_not_carry_an_edit_into_the_successor_of_another() -> None:
+    """The edit was meant for the item that was removed, also when it is repeated after a trim."""
+    ada, bob = pair()
+    bob.plan.update({"tests": {}, "docs": {"assignee": "bob"}})
+    ada.plan.remove("docs")
+    ada.plan.add("docs")
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert ("tests" in ada.plan, ada.plan["docs"].assignee) == (True, None)
+    assert sides(ada) == [("not-repeated", "assignee", None, "ada", "bob", "bob")]

@@ -18,8 +18,8 @@ class OwnEdit:
     edit: PlanEdit
     found: list[str | None]
     """For each write, the `precondition` at the time."""
-    added_by: tuple[str, ...]
-    """The incarnation of the item that it has edited; an edit changes only one item."""
+    added_by: set[str]
+    """The incarnations of the items that it has edited; see `ItemState.added_by`."""
     first_texts: Clock
     """What `PlanGeneration.first_texts` has added to the document for it."""
     serial: int
@@ -54,10 +54,12 @@ def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
     """The edit for a new generation: each write as it was, or a conflict in its place."""
     writes = []
     uncertain = is_forgotten(generation, own)
-    added = not uncertain and any(write.adds_item for write in own.edit.writes)
+    added = {write.item for write in own.edit.writes if write.adds_item and not uncertain}
     for write, found in zip(own.edit.writes, own.found, strict=True):
         state = generation.item(write.item)
-        is_same = added or "/" in write.item or any(one in state.added_by for one in own.added_by)
+        is_same = (
+            write.item in added or "/" in write.item or not own.added_by.isdisjoint(state.added_by)
+        )
         unchanged = is_same and not uncertain and precondition(state, write) == found
         if write.field == "description" and state.has(write):
             continue  # setting it again would discard the splices that others are making

@@ -200,7 +200,7 @@ class Replica:
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation
         found = [precondition(generation.item(write.item), write) for write in edit.writes]
-        added_by = tuple(generation.item(edit.writes[0].item).added_by) if edit.writes else ()
+        added_by = {one for write in edit.writes for one in generation.item(write.item).added_by}
         texts: Clock = {}
         for clock, delta in generation.first_texts(edit):
             self.merge([delta])
