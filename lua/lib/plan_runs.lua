@@ -4,7 +4,7 @@ lib/plan_runs: which task or flow, its run, was started for an item of a plan.
   HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of lib/finalize_task
   ZSET plan-starts:<plan>  items, by a number that grows with each start
-  STRING plan-item-removed:<incarnation>   refuses a start that was under way while its item was removed; expires
+  STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item was removed; expires
 
 An incarnation is the id of an edit that added the item. It tells the item from an earlier or later one with its id.
 
@@ -25,12 +25,15 @@ local function is_unfinished(id)
   return state == 'running' or state == 'retrying' or type(letter) == 'string' and string.find(letter, '[wdqrp]') ~= nil
 end
 
-local function removed_key(entry) return KEYS[1] .. 'plan-item-removed:' .. string.match(entry, '%S*$') end
+--- The key names the item, since one edit can add several.
+local function removed_key(item, entry)
+  return KEYS[1] .. 'plan-item-removed:' .. string.match(entry, '%S*$') .. ':' .. item
+end
 
 -- Returns the reply to a start that must not make a run, else nil. replaces: "" or the id of a run that has ended.
 local function refuse_start(item, replaces, entry)
   if redis.call('EXISTS', KEYS[1] .. 'plan:' .. ARGV[1]) == 0 then return { 'no-plan' } end
-  if redis.call('EXISTS', removed_key(entry)) == 1 then return { 'no-item' } end
+  if redis.call('EXISTS', removed_key(item, entry)) == 1 then return { 'no-item' } end
   local id = run_of(item)
   if id and (replaces == '' or id ~= replaces or is_unfinished(id)) then return { 'started', id } end
   redis.call('ZCARD', starts_key) -- a key of another type fails here, before anything is written

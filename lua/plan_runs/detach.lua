@@ -21,6 +21,6 @@ local id, entry = run_of(ARGV[2])
 if id == ARGV[3] then
   redis.call('HDEL', runs_key, 'item:' .. ARGV[2], ARGV[3])
   redis.call('ZREM', starts_key, ARGV[2])
-  if ARGV[4] == '1' then redis.call('SET', removed_key(entry), '1', 'EX', REMEMBERED_S) end
+  if ARGV[4] == '1' then redis.call('SET', removed_key(ARGV[2], entry), '1', 'EX', REMEMBERED_S) end
 end
 return 1

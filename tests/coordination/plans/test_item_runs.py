@@ -55,6 +55,19 @@ def test_an_item_that_is_added_again_runs_again(fleet: PlanFleet, work: Any, bet
     assert second.id != first.id
 
 
+def test_removing_an_item_does_not_block_those_that_were_added_with_it(fleet: PlanFleet) -> None:
+    """One edit has added all of them, so its id alone does not identify an item."""
+    ada = fleet.open("ada")
+    ada.update({"a": {"task": "t"}, "b": {"task": "t"}, "c": {}})
+    ada.start("a")
+    ada.remove("a")
+    ada.sync()
+    ada.refresh()
+
+    assert ada.start("b").created
+    assert ada.claim("c")
+
+
 def test_the_outcome_of_an_old_run_does_not_reach_the_new_item(fleet: PlanFleet) -> None:
     """Another replica copies it into the old item while the new one is still unsent."""
     ada, bob = fleet.open("ada"), fleet.open("bob")
