@@ -145,7 +145,7 @@ FEATURES: Final = {
         leader_services=("coordq.coordination.plans.services:PlanSnapshotter",),
         parts={
             "read_plan_entry": "coordq.coordination.plans.memory_entry:read_plan_entry",
-            "retain_plan_entry": "coordq.coordination.plans.memory_entry:retain_plan_entry",
+            "prune_plan_entries": "coordq.coordination.plans.memory_entry:prune_plan_entries",
         },
     ),
     "rq": Feature(

@@ -114,10 +114,10 @@ def add(
     )
 
 
-def import_entry(entry: MemoryEntry, *, lost: bool = False) -> Call[AddedEntry | str]:
-    """Stores an entry with its state. Else it returns "expired", or the tier of the known entry.
+def import_entry(entry: MemoryEntry, *, text_is_lost: bool = False) -> Call[AddedEntry | str]:
+    """Stores an exported entry. If it is skipped, returns "expired" or the known entry's tier.
 
-    lost: replaces a known entry whose text is not in Redis. Raises Refused (memory-full).
+    text_is_lost: replaces a known entry whose text is not in Redis. Raises Refused (memory-full).
     """
     added = add(entry)
 
@@ -125,7 +125,7 @@ def import_entry(entry: MemoryEntry, *, lost: bool = False) -> Call[AddedEntry |
         return reply[-1].decode() if reply[0] in {b"expired", b"known"} else added.read(reply)
 
     state = (entry.created_us, entry.count, entry.uses, entry.used_ms, entry.expires_ms or 0)
-    args = (int(lost), *state, entry.superseded_by or "", *added.args)
+    args = (int(text_is_lost), *state, entry.superseded_by or "", *added.args)
     return Call("memory/import", SHARD, args, read_reply)
 
 

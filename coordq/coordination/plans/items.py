@@ -192,7 +192,7 @@ def _text_writes(state: ItemState, text: object) -> Iterator[FieldWrite]:
     if not isinstance(text, str):
         raise invalid(state.name, "description", text, "text")
     if text != state.text:
-        yield state.describe("set", text)
+        yield state.description_write("set", text)
 
 
 def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:

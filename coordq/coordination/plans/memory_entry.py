@@ -64,7 +64,7 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
     return make_entry
 
 
-async def retain_plan_entry(engine: AsyncEngine, entry: MemoryEntry) -> None:
+async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
     """Counts a snapshot that was just stored, and forgets those that no longer fit.
 
     The latest snapshot of each plan goes last. Several callers may do this at once.

@@ -8,7 +8,7 @@ from typing import ClassVar, Final
 
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero, log_unreadable
 from coordq.coordination.memory.work_history.recorder_settings import get_settings, record
-from coordq.coordination.plans.memory_entry import read_plan_entry, retain_plan_entry
+from coordq.coordination.plans.memory_entry import prune_plan_entries, read_plan_entry
 from coordq.coordination.plans.replication.storage import list_plans
 from coordq.errors import is_error
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
@@ -46,6 +46,6 @@ class PlanSnapshotter(LeaderService):
                     log_unreadable("plan", name, error)
                 continue
             if await term.run(record(term.epoch, "plans", (cursor, cursor), (), [entry])):
-                await retain_plan_entry(term.engine, entry)
+                await prune_plan_entries(term.engine, entry)
             self.counts["snapshots"] += 1
         await term.run(record(term.epoch, "plans", (cursor, b"%d" % ms), (), ()))

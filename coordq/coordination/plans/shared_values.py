@@ -204,7 +204,7 @@ class SharedText(StateHandle):
                 raise invalid(self._name, "description", (start, length), wanted)
             if length or text:
                 splice = [None if at_end else start, length, text]
-                self._replica.edit([state.describe("splice", [splice])])
+                self._replica.edit([state.description_write("splice", [splice])])
 
     def __str__(self) -> str:
         return str(self._read("description"))

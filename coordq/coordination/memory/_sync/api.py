@@ -520,7 +520,7 @@ class MemoryAPI(WorkHistoryAPI):
                 try:
                     self.get(entry.id)
                 except NotFound:  # its store was lost, and Redis has only its state
-                    result = self._store(calls.import_entry(entry, lost=True))
+                    result = self._store(calls.import_entry(entry, text_is_lost=True))
             stored_as[name] = successor if result == "expired" else entry.id
             skipped = "expired" if result == "expired" else "known"
             counts["imported" if isinstance(result, AddedEntry) else skipped] += 1

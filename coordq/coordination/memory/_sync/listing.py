@@ -18,21 +18,21 @@ from coordq.engine.sync_engine import Engine
 def read_page(
     engine: Engine, cold: ColdTier, where: RowFilter, after: str, limit: int
 ) -> MemoryPage:
-    """Returns the first `limit` entries after an id that pass a filter.
+    """Returns the first `limit` entries after an id that match a filter.
 
     Redis is read before the store, so that an entry that moves meanwhile is in at least one.
     """
-    of_rows = replace(where, tags=(), with_hidden=True)  # these two may be out of date in a row
+    row_filter = replace(where, tags=(), with_hidden=True)  # a row's tags and successor may be old
     found: list[MemoryEntry] = []
     wanted = max(limit + 1, calls.PAGE)  # one more tells whether another page follows
     while len(found) <= limit:
         in_redis = _read_from_redis(engine, where, after, wanted)
-        rows = cold.page(after, wanted, of_rows)
+        rows = cold.page(after, wanted, row_filter)
         by_id = {one.entry.id: one.entry for one in read_stored(rows)} | in_redis
         ids = sorted({*in_redis, *(row.id for row in rows)})[:wanted]
         for batch in chunks([by_id[one] for one in ids if one in by_id], calls.PAGE):
             valid = engine.run(calls.use(batch, len(batch), count=False, superseded=True))
-            found += (entry for entry in valid if _passes(entry, where))
+            found += (entry for entry in valid if _matches(entry, where))
         if len(ids) < wanted:
             break
         after = ids[-1]
@@ -46,7 +46,7 @@ def _read_from_redis(
     cursor = after.encode()
     while True:
         cursor, states = engine.run(list_states(cursor))
-        ids = [entry.id for entry, _ in states if _passes(entry, where)]
+        ids = [entry.id for entry, _ in states if _matches(entry, where)]
         while ids and len(found) < wanted:
             amount, page = engine.run(calls.read_page(ids))
             del ids[:amount]
@@ -55,7 +55,7 @@ def _read_from_redis(
             return found
 
 
-def _passes(entry: MemoryEntry, where: RowFilter) -> bool:
+def _matches(entry: MemoryEntry, where: RowFilter) -> bool:
     return (
         where.namespace in {None, entry.namespace}
         and (not where.scopes or entry.scope in where.scopes)

@@ -190,7 +190,7 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         make_entry = await features.load_operation_async("read_plan_entry")(self._engine, plan)
         entry = await run_in_thread(make_entry)
         added = await self._engine.run(calls.add(entry))
-        await features.load_operation_async("retain_plan_entry")(self._engine, entry)
+        await features.load_operation_async("prune_plan_entries")(self._engine, entry)
         return added
 
     async def add_solution(

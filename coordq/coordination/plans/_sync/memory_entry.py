@@ -63,7 +63,7 @@ def read_plan_entry(engine: Engine, name: str) -> Callable[[], MemoryEntry]:
     return make_entry
 
 
-def retain_plan_entry(engine: Engine, entry: MemoryEntry) -> None:
+def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
     """Counts a snapshot that was just stored, and forgets those that no longer fit.
 
     The latest snapshot of each plan goes last. Several callers may do this at once.

@@ -155,7 +155,7 @@ class ItemState:
         """Takes the description as loro has merged it."""
         self.text, self._hash = text, None
 
-    def describe(self, action: str, value: Any) -> FieldWrite:
+    def description_write(self, action: str, value: Any) -> FieldWrite:
         """A write that replaces ("set") or splices the description as it is now."""
         last = self.text_write
         observed = [last.edit] if action == "set" else [last.edit, last.write.text_name]
@@ -227,7 +227,7 @@ class ItemState:
             writer, number = str.split(edit, "#")
             check_origin(writer, int(number), by, at_ms)
             write = FieldWrite(name, field, action, value)
-            check_write(state.describe(action, value) if field == "description" else write)
+            check_write(state.description_write(action, value) if field == "description" else write)
             state.history.append(AppliedWrite(IN_SNAPSHOT, write, edit, by, at_ms))
             if current:
                 state.registers[field] = state.history[-1]

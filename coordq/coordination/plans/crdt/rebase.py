@@ -64,7 +64,7 @@ def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
         if write.field == "description" and state.has(write):
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
-            writes.append(state.describe(write.action, write.value))
+            writes.append(state.description_write(write.action, write.value))
         elif write.action == "conflict" or state.has(write) or unchanged:
             writes.append(write)
         elif not write.field.startswith("reads."):

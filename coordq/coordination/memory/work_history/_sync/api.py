@@ -190,7 +190,7 @@ class WorkHistoryAPI(APIBase):
         make_entry = features.load_operation("read_plan_entry")(self._engine, plan)
         entry = run_in_thread(make_entry)
         added = self._engine.run(calls.add(entry))
-        features.load_operation("retain_plan_entry")(self._engine, entry)
+        features.load_operation("prune_plan_entries")(self._engine, entry)
         return added
 
     def add_solution(
