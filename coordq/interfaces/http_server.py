@@ -37,7 +37,7 @@ class Caller:
 
 
 LOCAL_CALLER: Final = Caller("local", can_write=True, is_shared=True)
-"""Everybody, on a server without tokens."""
+"""The caller of every request to a server without tokens."""
 
 
 def read_tokens(path: Path) -> dict[str, Caller]:
@@ -91,7 +91,7 @@ class AccessMiddleware:
     def __init__(self, app: ASGIApp, rules: AccessRules) -> None:
         self._app = app
         self._hosts = {"localhost", *(host.lower() for host in rules.allowed_hosts)}
-        # Looking up a digest takes a time that says nothing about the token.
+        # Tokens are looked up by their digests, which prevents timing attacks.
         self._callers = {_digest(token): caller for token, caller in rules.tokens.items()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

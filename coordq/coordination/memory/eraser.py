@@ -52,7 +52,8 @@ class MemoryEraser:
                 pass
             replies.append(reply)
         await self._cold.forget(replies[0][1])
-        await self._forget_confirmed(ids[-1], call)  # a repeat; its wait covers all that is before
+        # A replica that confirms this repeat of the last call also has all earlier ones.
+        await self._forget_confirmed(ids[-1], call)
         return any(found for found, _ in replies)
 
     async def forget_scope(self, namespace: str, scope: str) -> int:
@@ -90,7 +91,7 @@ class MemoryEraser:
         return result
 
     async def _forget_outcome(self, entry_id: str) -> None:
-        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
+        """If a rule made the entry, forgets its task's summary, which `past_work` would show."""
         known = await self._cold.states([entry_id.encode()])
         if not known or TASK_EVENT_TAG not in known[0].tags:
             return

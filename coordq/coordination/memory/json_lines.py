@@ -23,7 +23,7 @@ _FIELDS: Final = ("id", *_GIVEN, *_NUMBERS, *_TIMES, "superseded_by")
 
 
 def encode(entry: MemoryEntry) -> str:
-    """Returns the line of an entry. It is ASCII, so that no reader splits it in another place."""
+    """Returns the line of an entry. It is ASCII, since some readers split at Unicode breaks."""
     return json.dumps({name: getattr(entry, name) for name in _FIELDS}) + "\n"
 
 

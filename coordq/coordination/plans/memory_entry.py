@@ -65,9 +65,9 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
 
 
 async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
-    """Counts a snapshot that was just stored, and forgets those that no longer fit.
+    """Records a snapshot that was just stored, and forgets those that no longer fit.
 
-    The latest snapshot of each plan goes last. Several callers may do this at once.
+    The latest snapshot of each plan is forgotten last. Several callers may do this at once.
     """
     key = memory_plan_snapshots(keys.root(engine.namespace, SHARD))
     status = await engine.run(tier_status())

@@ -21,7 +21,9 @@ def http_options(default_port: int) -> Callable[[Function], Function]:
     """The options `host`, `port`, `token_file` and `allow_host`."""
     ports = click.IntRange(0, 65535)
     return option_group(
-        option("--host", "Address to listen on. Others need a token.", default="127.0.0.1"),
+        option(
+            "--host", "Address to listen on; beyond loopback, set a token.", default="127.0.0.1"
+        ),
         option("--port", "Port; 0: any free port.", type=ports, default=default_port),
         option(
             "--token-file FILE",

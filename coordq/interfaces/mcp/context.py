@@ -44,7 +44,7 @@ class StdioSession:
         self.agent = agent
         """The name for calls that give none."""
         self.claims: dict[str, AsyncClaimedTask] = {}
-        """By token."""
+        """The tasks that the client holds, by their tokens."""
         self._agents: set[str] = set()
         self._renewals = BackgroundTasks()
 

@@ -96,8 +96,8 @@ class MemoryAPI(WorkHistoryAPI):
         namespace: a separate part of the memory, such as a project's; at first "default".
         me, team: the calling agent, which is the author, and its team. Their scopes are searched
             together with "global".
-        tenant: whose tasks `past_work` and `assignments` show; its scope is searched too. At first
-            they show only tasks without a tenant; "*" shows those of all.
+        tenant: the tenant whose tasks `past_work` and `assignments` show, or "*" for all. By
+            default they show the tasks without a tenant. The tenant's scope is searched too.
         embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
         """
         view, changes = copy(self), dict[str, object]()

@@ -51,7 +51,8 @@ class MemoryEraser:
                 pass
             replies.append(reply)
         self._cold.forget(replies[0][1])
-        self._forget_confirmed(ids[-1], call)  # a repeat; its wait covers all that is before
+        # A replica that confirms this repeat of the last call also has all earlier ones.
+        self._forget_confirmed(ids[-1], call)
         return any(found for found, _ in replies)
 
     def forget_scope(self, namespace: str, scope: str) -> int:
@@ -89,7 +90,7 @@ class MemoryEraser:
         return result
 
     def _forget_outcome(self, entry_id: str) -> None:
-        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
+        """If a rule made the entry, forgets its task's summary, which `past_work` would show."""
         known = self._cold.states([entry_id.encode()])
         if not known or TASK_EVENT_TAG not in known[0].tags:
             return

@@ -53,7 +53,7 @@ def event_data(task_id: str, name: str, kind: str, agent: str, **more: Any) -> d
 def ended_entry(
     task_id: str, name: str, kind: str, agent: str, text: str, **more: Any
 ) -> MemoryEntry:
-    """Returns an entry that is not stored, with its task's id. more: tenant, and its data."""
+    """Returns an unstored entry with its task's id. more: `tenant`, and fields for its `data`."""
     tenant = more.pop("tenant")
     return MemoryEntry(
         task_id,

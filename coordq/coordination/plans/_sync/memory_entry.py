@@ -64,9 +64,9 @@ def read_plan_entry(engine: Engine, name: str) -> Callable[[], MemoryEntry]:
 
 
 def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
-    """Counts a snapshot that was just stored, and forgets those that no longer fit.
+    """Records a snapshot that was just stored, and forgets those that no longer fit.
 
-    The latest snapshot of each plan goes last. Several callers may do this at once.
+    The latest snapshot of each plan is forgotten last. Several callers may do this at once.
     """
     key = memory_plan_snapshots(keys.root(engine.namespace, SHARD))
     status = engine.run(tier_status())

@@ -37,10 +37,10 @@ def dependency_cycles(generation: PlanGeneration, items: Iterable[str]) -> list[
 
 
 def _take_group(first: str, waiters: Mapping[str, list[str]], left: set[str]) -> list[str]:
-    """Removes `first` from `left`, together with all there that wait for it."""
+    """Removes `first` from `left`, together with the items in it that wait for `first`."""
     group = [first]
     left.remove(first)
-    for item in group:  # it grows
+    for item in group:  # the loop also visits the items that it adds
         group += (found := left.intersection(waiters[item]))
         left -= found
     return group

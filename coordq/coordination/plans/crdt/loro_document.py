@@ -155,7 +155,7 @@ class LoroDocument:
 
     @_converted_errors()
     def first_text(self, name: str, text: str, peer: int) -> bytes:
-        """A delta that gives a text its first characters. All who make it get the same one.
+        """A delta that gives a text its first characters. It is the same on every replica.
 
         So the text appears once, however many replicas merge their own copy of this delta.
         """

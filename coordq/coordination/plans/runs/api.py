@@ -172,7 +172,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
     async def _prepare_start(
         self, item: str | PlanItem, *, again: bool
     ) -> tuple[dict[str, Any], ItemRun | None, ItemStart]:
-        """Syncs, and returns an item's `to_dict()`, its run, and how another would be started."""
+        """Syncs, and returns an item's `to_dict()`, its run, and the `ItemStart` for a new run."""
         if type(again) is not bool:
             raise InvalidOption(f"again={again!r} must be True or False.", option="again")
         while True:

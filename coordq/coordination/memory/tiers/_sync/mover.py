@@ -171,9 +171,9 @@ class TierMover:
     def _copy(
         self, store: MemoryStoreProtocol, found: Sequence[StoredEntry]
     ) -> tuple[list[str], list[str]]:
-        """Writes rows, see `_put`. A row does not name a successor that expires.
+        """Writes entries to the store, and returns what `_put` does.
 
-        Then Redis alone hides the entry, and it is found again without a change to the store.
+        A successor that expires is recorded only in Redis, so that its expiry needs no write here.
         """
         successors = [one.entry.superseded_by.encode() for one in found if one.entry.superseded_by]
         lasting = {one.id for one in self._cold.states(successors) if one.tier != "hot"}

@@ -45,9 +45,9 @@ ENTRIES_PER_CALL: Final = 16
 STREAM_MAX: Final = 8192
 """As in lua/lib/event.lua."""
 ATTEMPTS_MAX: Final = 20
-"""A refinement trace lists the last so many attempts."""
+"""How many of the latest attempts a refinement trace lists."""
 RETRIED_MAX: Final = 10_000
-"""For so many unfinished tasks the attempts are kept."""
+"""The number of unfinished tasks whose attempts are kept."""
 _ATTEMPT_ENDS: Final = frozenset({*OUTCOMES, "retrying", "crashed", "lease-expired"})
 _POSITION: Final = re.compile(rb"\d{1,15}-\d{1,15}")
 

@@ -34,14 +34,14 @@ def summarize(
 ) -> list[str]:
     """Returns the summaries for work_history/record. Events come with their agent, oldest first.
 
-    unknown_tenant: that of a task without a record; "" if the shard has no tenants.
+    unknown_tenant: the tenant for a task without a record; "" if the shard has no tenants.
     """
     ended = [
         (event, agent)
         for event, agent in events
         if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
     ]
-    if not unknown_tenant:  # then few records are needed
+    if not unknown_tenant:  # without tenants, only the last event of each kind needs its record
         ended = list({(by, one.name, one.kind): (one, by) for one, by in ended}.values())
     root = keys.root(engine.namespace, shard)
     tasks: dict[str, Task] = {}
