@@ -489,3 +489,14 @@ def test_adding_one_item_does_not_carry_an_edit_into_the_successor_of_another() 
 
     assert ("tests" in ada.plan, ada.plan["docs"].assignee) == (True, None)
     assert sides(ada) == [("not-repeated", "assignee", None, "ada", "bob", "bob")]
+
+
+def test_items_of_one_edit_have_the_same_order_on_all_replicas() -> None:
+    """It must not depend on whether a concurrent addition of one of them has arrived first."""
+    ada, bob = pair()
+    ada.plan.update({"x": {}, "y": {}})
+    bob.plan.counter("ticks").add()  # so that the next edit sorts after that of ada
+    bob.plan.add("y")
+    exchange(ada, bob)
+
+    assert ada.plan.ids() == bob.plan.ids() == ["docs", "x", "y"]

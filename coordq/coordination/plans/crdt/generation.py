@@ -65,7 +65,8 @@ class PlanGeneration:
         """For each item that has changed, its values in the snapshot."""
         self._unapplied: dict[str, list[AppliedWrite]] = {}
         """Writes wait here until their item is used: parsing it costs the most."""
-        self._created: dict[str, EditPosition] = {}
+        self._created: dict[str, tuple[EditPosition, int]] = {}
+        """For each new item, its first edit, and the index of its first write in that edit."""
         self._spliced: set[str] = set()
         """The texts that loro has changed; any other is the value of the write that set it."""
 
@@ -186,12 +187,13 @@ class PlanGeneration:
         latest = number, self.base.generation
         if latest >= self.writers.get(writer, latest):
             self.writers[writer] = latest
-        for applied in writes:
+        for index, applied in enumerate(writes):
             item, field = applied.write[:2]
             self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
             if item not in self.base.lines:
-                self._created[item] = min(position, self._created.get(item, position))
+                created = position, index
+                self._created[item] = min(created, self._created.get(item, created))
             if field.startswith("reads."):
                 self.readers.add(item)
 
