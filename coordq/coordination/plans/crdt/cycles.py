@@ -50,7 +50,7 @@ def _conflict(generation: PlanGeneration, group: list[str]) -> PlanConflict:
     writes = [generation.item(item).registers["after"] for item in group]
     last = max(writes, key=lambda one: (one.at_ms, one.edit))
     return PlanConflict(
-        id=hash_of("cycle", [one.edit for one in writes]),
+        id=hash_of("cycle", group, [one.edit for one in writes]),
         kind="dependency-cycle",
         item=last.write.item,
         field="after",
