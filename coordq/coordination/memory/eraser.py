@@ -52,7 +52,8 @@ class MemoryEraser:
                 pass
             replies.append(reply)
         await self._cold.forget(replies[0][1])
-        await self._forget_confirmed(ids[-1], call)  # a repeat; its wait covers all that is before
+        # A replica that confirms this repeat of the last call also has all earlier ones.
+        await self._forget_confirmed(ids[-1], call)
         return any(found for found, _ in replies)
 
     async def forget_scope(self, namespace: str, scope: str) -> int:
@@ -90,8 +91,9 @@ class MemoryEraser:
         return result
 
     async def _forget_outcome(self, entry_id: str) -> None:
-        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
-        if not await self._has_tag(entry_id, TASK_EVENT_TAG):
+        """If a rule made the entry, forgets its task's summary, which `past_work` would show."""
+        known = await self._cold.states([entry_id.encode()])
+        if not known or TASK_EVENT_TAG not in known[0].tags:
             return
         try:
             data = (await self._cold.get(entry_id)).data
@@ -102,8 +104,3 @@ class MemoryEraser:
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
             await self._engine.run(forget_summary(task_id, version))
-
-    async def _has_tag(self, entry_id: str, tag: str) -> bool:
-        """Whether an entry of any tier has a tag. It does not need the cold store."""
-        state = await self._cold.command("HGET", memory_keys.memory_known, entry_id)
-        return tag.encode() in (state or b"").rpartition(b" ")[2].split(b",")

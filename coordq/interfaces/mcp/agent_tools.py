@@ -120,12 +120,17 @@ async def task_claim(
     if session:
         session.keep_claim(task, lease)
         note = "It is yours until you end it or exit."
-    if task.attempt > 1:
-        with suppress(CoordqError):  # the agent has the claim, and must hear of it
-            if error := (await ctx.client.tasks.get(task.id)).error:
-                answer["last_error"] = str(error.get("message", ""))[:1000]
+    answer |= without_empty(last_error=await _last_error(ctx, task))
     facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
     return {"claimed": True, **facts, **answer, "note": note}
+
+
+async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
+    if task.attempt > 1:
+        with suppress(CoordqError):  # the agent has the claim, and must hear of it
+            error = (await ctx.client.tasks.get(task.id)).error or {}
+            return str(error.get("message", ""))[:1000]
+    return ""
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:

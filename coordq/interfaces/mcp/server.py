@@ -157,7 +157,7 @@ class ToolServer:
             return _result(await tool.function(ctx, **arguments))
         except CoordqError as error:
             if self._session and isinstance(error, StaleClaim | TaskCancelled):
-                self._session.claims.pop((params.arguments or {}).get("token", ""), None)
+                self._session.claims.pop(given.get("token", ""), None)
             return _error(error.code, error.message + _HINTS.get(error.code, ""))
         except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
             _log.exception("the tool %s failed", tool.definition.name)

@@ -166,7 +166,7 @@ async def test_progress_renews_the_lease_and_silence_loses_the_task(
 
         client.tasks.claimed(second["token"]).beat(100)
         await call("task_progress", token=second["token"])
-        assert task.get().lease_left_ms > 100_000
+        assert (task.get().lease_left_ms or 0) > 100_000
         failed = await call("task_fail", token=second["token"], error="no access", retry=False)
         assert failed == {"state": "failed"}
         assert "no access" in (await call("task_result", id=task.id))["error"]
@@ -182,7 +182,7 @@ async def test_a_refused_token_leaves_the_lease_of_its_owner_alone(
     async with server.connect("bob") as bob:
         refusal = await bob.error("task_progress", token=f"{claim.id}.{claim.fence}.100")
     assert refusal.startswith("permission-denied")
-    assert task.get().lease_left_ms > 1_000_000
+    assert (task.get().lease_left_ms or 0) > 1_000_000
 
 
 async def test_a_cancelled_task_stops_its_agent(server: MCPServerProcess) -> None:

@@ -96,8 +96,8 @@ class MemoryAPI(WorkHistoryAPI):
         namespace: a separate part of the memory, such as a project's; at first "default".
         me, team: the calling agent, which is the author, and its team. Their scopes are searched
             together with "global".
-        tenant: whose tasks `past_work` and `assignments` show; its scope is searched too. At first
-            they show only tasks without a tenant; "*" shows those of all.
+        tenant: the tenant whose tasks `past_work` and `assignments` show, or "*" for all. By
+            default they show the tasks without a tenant. The tenant's scope is searched too.
         embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a list
             of texts, or an object with `name`, `threshold` and `embed`.
         """
@@ -288,8 +288,7 @@ class MemoryAPI(WorkHistoryAPI):
         It raises PayloadTooLarge for a text with more than 10,000 different words.
         """
         where = replace(
-            self._filter(tags, scope),
-            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
+            self._filter(tags, scope, type),
             min_importance=validation.check_fraction("min_importance", min_importance),
         )
         chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
@@ -418,8 +417,7 @@ class MemoryAPI(WorkHistoryAPI):
         min_agreement: the least share of votes for the decision, from 0 to 1.
         """
         where = replace(
-            self._filter(tags, scope),
-            types=("expert_consensus",),
+            self._filter(tags, scope, "expert_consensus"),
             min_agreement=validation.check_fraction("min_agreement", min_agreement),
         )
         found = self._search(MemorySearch(text, where, limit, TIERS, count_use=count_use))
@@ -486,8 +484,7 @@ class MemoryAPI(WorkHistoryAPI):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
-        types = tuple(check_choice("type", one, TYPES) for one in one_or_many(type))
-        where = replace(self._filter(tags, scope), types=types, with_hidden=superseded)
+        where = replace(self._filter(tags, scope, type), with_hidden=superseded)
         after = "" if cursor is None else validation.check_id(cursor)
         whole("limit", limit, 1, LIMIT_MAX)
         self._expire()
@@ -572,10 +569,11 @@ class MemoryAPI(WorkHistoryAPI):
             )
         return self._own_scopes()[str(scope)]
 
-    def _filter(self, tags: object, scope: object) -> RowFilter:
+    def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
         scopes = one_or_many(scope) or (GLOBAL, *self._own_scopes())
         return RowFilter(
             namespace=self._memory_namespace,
             scopes=() if "*" in scopes else tuple(map(self._scope, scopes)),
             tags=validation.check_tags(tags),
+            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
         )

@@ -37,10 +37,10 @@ def dependency_cycles(generation: PlanGeneration, items: Iterable[str]) -> list[
 
 
 def _take_group(first: str, waiters: Mapping[str, list[str]], left: set[str]) -> list[str]:
-    """Removes `first` from `left`, together with all there that wait for it."""
+    """Removes `first` from `left`, together with the items in it that wait for `first`."""
     group = [first]
     left.remove(first)
-    for item in group:  # it grows
+    for item in group:  # the loop also visits the items that it adds
         group += (found := left.intersection(waiters[item]))
         left -= found
     return group
@@ -50,7 +50,7 @@ def _conflict(generation: PlanGeneration, group: list[str]) -> PlanConflict:
     writes = [generation.item(item).registers["after"] for item in group]
     last = max(writes, key=lambda one: (one.at_ms, one.edit))
     return PlanConflict(
-        id=hash_of("cycle", [one.edit for one in writes]),
+        id=hash_of("cycle", group, [one.edit for one in writes]),
         kind="dependency-cycle",
         item=last.write.item,
         field="after",

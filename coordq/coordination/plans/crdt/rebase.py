@@ -66,7 +66,7 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
         if write.field == "description" and state.has(write):
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
-            writes.append(state.describe(write.action, write.value))
+            writes.append(state.description_write(write.action, write.value))
         elif write.adds_item and write.item in not_removed:
             continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:
