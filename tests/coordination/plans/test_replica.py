@@ -31,6 +31,7 @@ def test_several_items_are_updated_in_one_edit_or_not_at_all() -> None:
     """Others must not act on half of a change, such as an item without what it comes after."""
     ada, bob = pair()
     before = ada.plan.to_dict()
+    wrong: Any
     for wrong in ({"docs": {"titel": "x"}}, {"missing": None}, {"a b": {}}):
         with pytest.raises(CoordqError):
             ada.plan.update({"api": {"title": "API"}, **wrong})

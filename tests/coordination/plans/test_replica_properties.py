@@ -225,9 +225,9 @@ def test_merges_commute_associate_and_repeat_without_effect(run: Steps) -> None:
         assert contents(network.opened(*order)) == contents(whole)
 
 
-def repeat_fields_blindly(generation: PlanGeneration, own: rebase.OwnEdit) -> Any:
+def repeat_fields_blindly(generation: PlanGeneration, own: rebase.OwnEdit, *rest: Any) -> Any:
     blind = any(write.field == "fields.x" for write in own.edit.writes)
-    return own.edit if blind else rebase.repeated(generation, own)
+    return own.edit if blind else rebase.repeated(generation, own, *rest)
 
 
 BUGS = {

@@ -116,7 +116,7 @@ async def test_a_search_with_the_scope_read_counts_no_use(
     server: MCPServerProcess, client: Client, tool: str
 ) -> None:
     """Uses decide which entries stay in Redis, and a reader must not change that."""
-    added = client.memory.consensus(f"Ask with {tool}", [("ada", True, "")], "", tags=[tool])
+    added = client.memory.consensus(f"Ask with {tool}", {"for": 1}, "", tags=[tool])
     async with server.connect("viewer") as viewer:
         assert added.id in str(await viewer(tool, tags=[tool]))
     assert [one.uses for one in client.memory.search(tags=[tool], count_use=False)] == [0]
