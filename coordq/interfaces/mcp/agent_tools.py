@@ -34,7 +34,7 @@ async def agent_register(
     interests: Annotated[str, "A sentence by which others can find you."] = "",
 ) -> Answer:
     """Join the fleet, in order to claim tasks and receive messages. Repeat it to change this."""
-    if not (name := ctx.name(agent)) or ":" in name:  # a claim would refuse the colon
+    if not (name := ctx.agent_name(agent)) or ":" in name:  # a claim would refuse the colon
         raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
     await ctx.client.agents.register(
         name,
@@ -138,9 +138,9 @@ async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
     with suppress(TaskNotFound):
         task = await ctx.client.tasks.get(token[:22])
         if token[23:].partition(".")[0] == str(task.fence):
-            ctx.name(task.worker or "")
+            ctx.agent_name(task.worker or "")
     claimed = await ctx.client.tasks.claimed(token)
-    ctx.name(claimed.me)
+    ctx.agent_name(claimed.me)
     return claimed
 
 
@@ -199,7 +199,9 @@ async def message_send(
     """Send a message. It waits in an agent's mailbox until it is read."""
     is_agent = to != "*" and not to.startswith(("topic:", "@"))
     channel = f"@{to}" if is_agent else to.removeprefix("topic:")
-    sent = await ctx.client.bus.publish(channel, body, sender=ctx.name(agent), on_full="reject")
+    sent = await ctx.client.bus.publish(
+        channel, body, sender=ctx.agent_name(agent), on_full="reject"
+    )
     return {"id": sent.id, "receivers": sent.receivers}
 
 

@@ -117,7 +117,7 @@ class ToolContext:
         """The default lease of this transport."""
         return STDIO_LEASE_S if self.session else HTTP_LEASE_S
 
-    def name(self, agent: str) -> str:
+    def agent_name(self, agent: str) -> str:
         """Returns the name of the calling agent, or "" if it has none. Raises Refused."""
         if self.caller.is_shared:
             return agent or (self.session.agent if self.session else "")
@@ -134,7 +134,7 @@ class ToolContext:
 
         Raises InvalidArguments, AgentNotFound, and Refused for an agent that workers host.
         """
-        if not (name := self.name(agent)):
+        if not (name := self.agent_name(agent)):
             raise InvalidArguments("Call agent_register first, and give that name as `agent`.")
         try:
             await self.client.agents.heartbeat(name)

@@ -26,7 +26,7 @@ RequiredTags = Annotated[Sequence[str], "An entry must have all of them."]
 
 
 def _memory(ctx: ToolContext, agent: str) -> AsyncMemoryAPI:
-    return ctx.client.memory.using(me=ctx.name(agent) or None)
+    return ctx.client.memory.using(me=ctx.agent_name(agent) or None)
 
 
 def _describe(entry: MemoryEntry, max_chars: int) -> Answer:

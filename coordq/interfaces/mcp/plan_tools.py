@@ -99,14 +99,14 @@ async def plan_edit(
 
     To work on an item, claim it with task_claim. To repeat one that has ended, set it to todo.
     """
-    me = ctx.name(agent) or "mcp"
+    me = ctx.agent_name(agent) or "mcp"
     try:
         replica = await ctx.client.plans.open(plan, me=me, create=False)
     except NotFound:
         PlanView(Replica(me=me, peer=1, now_ms=int)).update(items)  # a wrong edit creates no plan
         replica = await ctx.client.plans.open(plan, me=me)
     async with replica:
-        statuses = _statuses_against_runs(replica, items)
+        statuses = _new_statuses_of_started_items(replica, items)
         replica.update(items)
         for name, status in statuses.items():
             await replica.detach(name)  # or the run would overwrite the status
@@ -118,15 +118,15 @@ async def plan_edit(
             try:
                 if (one := replica[name]).status in ENDED_STATUSES:
                     raise Conflict(f"Item {name!r} is {one.status}. To repeat it, set it to todo.")
-                is_default = one.task and "result_ttl" not in one.options
-                options: Answer = {"result_ttl": RESULT_TTL_S} if is_default else {}
+                needs_ttl = one.task and "result_ttl" not in one.options
+                options: Answer = {"result_ttl": RESULT_TTL_S} if needs_ttl else {}
                 started[name] = (await replica.start(one, **options)).id
             except CoordqError as error:  # the edits and the other starts stay
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
 
 
-def _statuses_against_runs(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
+def _new_statuses_of_started_items(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
     """The new statuses of items that have a run. Raises Conflict if such a run has not ended."""
     statuses = {}
     for name, fields in items.items():
@@ -195,7 +195,7 @@ def _waits_for(plan: AsyncPlan, item: PlanItem) -> list[str]:
 
 def _why_not(plan: AsyncPlan, item: PlanItem, me: AgentView) -> str:
     """Says why an agent did not get an item."""
-    if item.run and item.status in {"running", "blocked"}:
+    if item.run and item.status in _HELD:
         return f"{item.assignee or 'A worker'} has it."
     if item.status != "todo" and not (item.run and item.status == "queued"):
         return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."

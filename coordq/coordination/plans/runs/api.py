@@ -27,7 +27,6 @@ from coordq.coordination.plans.replication.replicator import Replicator
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import (
-    CLAIM_QUEUE,
     CLAIM_RESULT_TTL_S,
     CLAIM_TASK,
     ENDED_STATUSES,
@@ -52,7 +51,7 @@ from coordq.errors import (
     invalid_time,
 )
 from coordq.work.claims.api import AsyncClaimedTask
-from coordq.work.claims.model import make_claimant
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE, make_claimant
 from coordq.work.flows.api import AsyncFlowHandle
 from coordq.work.flows.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
@@ -160,7 +159,9 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         self._check_ready(fields, again=again)
         if run is None or start.replaces:
             options = DEFAULTS.merge(
-                queue=CLAIM_QUEUE, estimate=fields["estimate"] or 0, result_ttl=CLAIM_RESULT_TTL_S
+                queue=PLAN_ITEMS_QUEUE,
+                estimate=fields["estimate"] or 0,
+                result_ttl=CLAIM_RESULT_TTL_S,
             )
             args = {"plan": self._replicator.name, "item": name}
             request = self._runs.task_request(CLAIM_TASK, args, options)

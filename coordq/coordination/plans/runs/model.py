@@ -5,14 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.progress import Progress
 
 FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
 CLAIM_TASK: Final = "plan-item"
-CLAIM_QUEUE: Final = PLAN_ITEMS_QUEUE
-"""Name and queue of the task that stands for a claimed item. No worker runs it."""
+"""The name of the task that stands for a claimed item. No worker runs it."""
 CLAIM_RESULT_TTL_S: Final = 86_400
 """Agents read the result of an item when they get to those that come after it."""
 PROGRESS_STEP: Final = 5

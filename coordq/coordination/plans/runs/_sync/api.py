@@ -27,7 +27,6 @@ from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import (
-    CLAIM_QUEUE,
     CLAIM_RESULT_TTL_S,
     CLAIM_TASK,
     ENDED_STATUSES,
@@ -51,7 +50,7 @@ from coordq.errors import (
     invalid_time,
 )
 from coordq.work.claims._sync.api import ClaimedTask
-from coordq.work.claims.model import make_claimant
+from coordq.work.claims.model import PLAN_ITEMS_QUEUE, make_claimant
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
@@ -159,7 +158,9 @@ class PlanTasks(PlanView, APIBase):
         self._check_ready(fields, again=again)
         if run is None or start.replaces:
             options = DEFAULTS.merge(
-                queue=CLAIM_QUEUE, estimate=fields["estimate"] or 0, result_ttl=CLAIM_RESULT_TTL_S
+                queue=PLAN_ITEMS_QUEUE,
+                estimate=fields["estimate"] or 0,
+                result_ttl=CLAIM_RESULT_TTL_S,
             )
             args = {"plan": self._replicator.name, "item": name}
             request = self._runs.task_request(CLAIM_TASK, args, options)
