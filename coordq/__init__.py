@@ -100,6 +100,9 @@ if TYPE_CHECKING:
     from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle as AsyncTaskHandle
     from coordq.work.tasks.backoff import Backoff as Backoff
+    from coordq.work.tasks.calls.approvals_and_signals import Approval as Approval
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
+    from coordq.work.tasks.calls.steps import StepRecord as StepRecord
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
     from coordq.work.tasks.control_exceptions import Reject as Reject
     from coordq.work.tasks.control_exceptions import Retry as Retry
@@ -115,6 +118,8 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
+    "Approval": "coordq.work.tasks.calls.approvals_and_signals",
+    "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",
     "AsyncClient": "coordq.client",
@@ -187,6 +192,7 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
+    "StepRecord": "coordq.work.tasks.calls.steps",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",
     "Task": "coordq.work.tasks.model",

@@ -293,6 +293,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "script-missing": "A Lua script is missing from the installation. Reinstall coordq.",
     },
     InvalidInput: {
+        "ambiguous-key": (
+            "A later run could mistake a step, wait or spawn for another. Give each its own key."
+        ),
+        "inside-step": "A step's function waits or sets a checkpoint. Do that in the handler.",
         "invalid-agent": (
             "The definition of an agent or task cannot work. Correct it; the message says where."
         ),
@@ -345,10 +349,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-value": (
             "A value or result to be stored is not JSON, or would read back changed. Convert it."
         ),
-        "result-not-json": "A handler returned something that JSON cannot represent.",
+        "result-not-json": "A handler or a step returned something that JSON cannot represent.",
         "spawn-key-reused": (
-            "A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, "
-            "id."
+            "A later run called `ctx.spawn` with other arguments. Compute them in a step. Facts: "
+            "key, id."
         ),
         "unsatisfiable-requirements": (
             "No strategy meets all requirements. Relax one. Facts: possible, what can be had."

@@ -98,6 +98,8 @@ LUA_KEYS = {
         "Turns by the nonces of their calls: HASH of nonce to `<turn> <message>`."
     ),
     "bus:version": "A counter of changes of groups and capacities: STRING.",
+    "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
+    "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
     "checkpoint:<task_id>": (
         "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."
     ),

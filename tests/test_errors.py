@@ -117,6 +117,8 @@ EXPECTED = {
     "session-closed": ("Refused", 5),
     "session-full": ("Refused", 5),
     "session-not-found": ("NotFound", 3),
+    "ambiguous-key": ("InvalidInput", 2),
+    "inside-step": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),
     "stale-claim": ("StaleClaim", 5),
     "stale-epoch": ("StaleEpoch", 5),

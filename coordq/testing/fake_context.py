@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from coordq.base.ids import child_id, new_id
+from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, Refused
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.spawn import key_reused, spawn_digest
 from coordq.work.handlers.wait_state import SavedState
+from coordq.work.tasks.calls.approvals_and_signals import Approval
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.result_refs import ParentOutcome
@@ -32,8 +34,8 @@ class FakeContext(Context[Any]):
 
     attempt, headers: what the handler reads under these names.
     state: the checkpoint of an earlier run.
-    approval: what `wait_approval` returns; an exception is raised instead.
-    signals: the same for `wait_signal`, by the signal's name.
+    approval: what `wait_approval` returns: a coordq.Approval, or its value. An exception is raised.
+    signals: what `wait_signal` returns or raises, by the signal's name.
     results: what `wait_for` returns for spawned tasks, by their key or else their name; an
         exception makes the task a failed one.
     client: `ctx.client`, such as `coordq.connect("fake://")`. Without it that raises CoordqError.
@@ -75,6 +77,8 @@ class FakeContext(Context[Any]):
         """Each line of `log`."""
         self.spawned: list[tuple[str, dict[str, Any]]] = recorder.spawned
         """Name and arguments of each `spawn`."""
+        self.steps: list[tuple[str, Any]] = recorder.steps
+        """Key and result, as plain JSON, of each `step`."""
         self.published: list[tuple[str, Any]] = []
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
@@ -106,14 +110,15 @@ class FakeContext(Context[Any]):
         async def answer(_: object) -> Any:
             if isinstance(given, Exception):
                 raise given
-            return given
+            is_value = wait.kind == "approval" and not isinstance(given, Approval)
+            return Approval(value=given) if is_value else given
 
         return self._run_on_backend(wait.kind, answer)
 
-    def _run_on_backend(self, method: str, work: Any) -> Any:
+    def _is_awaited(self) -> bool:
         # A listener is a plain function, so only its caller shows whether it is async.
         self._asynchronous = self._handler.is_async if self._handler else _on_event_loop()
-        return super()._run_on_backend(method, work)
+        return super()._is_awaited()
 
 
 class _Recorder:
@@ -121,11 +126,11 @@ class _Recorder:
 
     def __init__(self, results: Mapping[str, Any]) -> None:
         self._results = results
-        self._digests: dict[str, str] = {}
         self._results_by_id: dict[str, Any] = dict(results)
         self.reports: list[Progress] = []
         self.logs: list[str] = []
         self.spawned: list[tuple[str, dict[str, Any]]] = []
+        self.steps: list[tuple[str, Any]] = []
 
     def progress(self, claim: Any, progress: Progress, /) -> None:
         self.reports.append(progress)
@@ -133,19 +138,30 @@ class _Recorder:
     def log(self, claim: Any, line: str, /) -> None:
         self.logs.append(line)
 
-    async def checkpoint(self, claim: Any, body: bytes, /) -> None:
+    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
         """Do nothing: the context keeps its state itself."""
+
+    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
+        return ()
+
+    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
+        return step.body
+
+    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
+        self.steps.append((step.key, read_json(step.body)))
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Do nothing: the test gets the exception."""
+
+    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        return await asyncio.to_thread(fn, *args, **kwargs)
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         name, args = child.task, dict(child.args or {})
         if not isinstance(name, str):
             name, args, _ = name.flow_item(args)
         task_id, results = child_id(claim.id, child.key), self._results
-        if task_id not in self._digests:
-            self._digests[task_id] = spawn_digest(child)
-            self.spawned.append((name, args))
-        elif self._digests[task_id] != spawn_digest(child):
-            raise key_reused(child, task_id)
+        self.spawned.append((name, args))
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id
 
@@ -163,7 +179,8 @@ class _Recorder:
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Run a coroutine without an event loop; none of this class ever waits."""
         try:
-            work.send(None)
+            while work.send(None) is None:  # asyncio.sleep(0)
+                pass
         except StopIteration as end:
             result: T = end.value
             return result

@@ -2,7 +2,7 @@
 lib/checkpoints: stores what a task keeps from one run to the next.
 
 HASH checkpoint:<id>, which exists while the record has the flag s:
-  state     the handler's last checkpoint, JSON; a second line may count the waits before it, for the worker
+  state     the handler's last checkpoint, JSON; a second line may list the calls before it, for the worker
   wait      what a suspended task waits for, see lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
@@ -29,7 +29,6 @@ end
 
 -- Clears the results of failed waits: they would end the handler again as soon as it asks.
 local function clear_failed_waits(task)
-  redis.call('PERSIST', KEYS[1] .. 'checkpoint:' .. task.id)
   local flat = redis.call('HGETALL', KEYS[1] .. 'checkpoint:' .. task.id)
   for i = 1, #flat, 2 do
     if string.find(flat[i], '^w:') and string.find(flat[i + 1], '^{"error"') then

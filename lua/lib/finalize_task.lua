@@ -1,8 +1,8 @@
 --[[
 lib/finalize_task: ends a task, and cleans up what belongs to it.
 
-Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, 600 by default; at
-least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
+Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, by default 600, or a day
+with steps; at least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
 requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while they are needed, see lib/retention.
 The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.

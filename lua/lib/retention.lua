@@ -22,17 +22,25 @@ A task of another shard is listed in the same keys, on both shards; entries of l
 local retention_module = nil
 
 local function result_ttl_ms(task)
-  return 1000 * math.max(5, tonumber(option(task, 't') or '600'))
+  local has_steps = task.flags ~= '-' and string.find(task.flags, 't', 1, true)
+  return 1000 * math.max(5, tonumber(option(task, 't') or has_steps and 86400 or 600))
+end
+
+-- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
+local function on_task_keys(id, command, ...)
+  for _, kind in ipairs({ 'p:', 'checkpoint:', 'steps:', 'spawned:' }) do
+    redis.call(command, KEYS[1] .. kind .. id, ...)
+  end
 end
 
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
-  if string.sub(task.text, task.args_start, task.args_start) == '@' then
-    redis.call('PEXPIRE', KEYS[1] .. 'p:' .. task.id, ttl_ms)
+  if string.sub(task.text, task.args_start, task.args_start) == '@'
+    or task.flags ~= '-' and string.find(task.flags, '[std]') then
+    on_task_keys(task.id, 'PEXPIRE', ttl_ms)
   end
-  if has_checkpoint(task) then redis.call('PEXPIRE', KEYS[1] .. 'checkpoint:' .. task.id, ttl_ms) end
 end
 
 local function get_retention()
@@ -54,7 +62,8 @@ local function get_retention()
   end
 
   local function persist(id)
-    for _, kind in ipairs({ 't:', 'p:', 'checkpoint:' }) do redis.call('PERSIST', key(kind, id)) end
+    redis.call('PERSIST', key('t:', id))
+    on_task_keys(id, 'PERSIST')
   end
 
   -- Returns the state of the task's flow; nil when there is none, or it is being deleted.
@@ -89,7 +98,7 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
-      key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id))
+      key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id))
   end
 
   -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a dead letter.
@@ -205,7 +214,6 @@ local function get_retention()
     if not has_ended(task) then return true end
     if has_flag(task, 'd') then
       redis.call('ZREM', KEYS[1] .. 'due', 's' .. id)
-      if task.state == 's' then redis.call('UNLINK', key('spawned:', id)) end
       if still_needs_others(task) then return true end
       if task.state ~= 's' then write_flag(task, 'e') end
       if not release_page(id) then return false end

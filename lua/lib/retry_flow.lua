@@ -15,9 +15,8 @@ local function make_retry(flow, flows)
   local key, retry = KEYS[1] .. 'flow:' .. flow, {}
 
   local function persist_task(id)
-    for _, name in ipairs({ 't:', 'p:', 'children:', 'pending-parents:', 'checkpoint:' }) do
-      redis.call('PERSIST', KEYS[1] .. name .. id)
-    end
+    for _, name in ipairs({ 't:', 'children:', 'pending-parents:' }) do redis.call('PERSIST', KEYS[1] .. name .. id) end
+    on_task_keys(id, 'PERSIST')
   end
 
   -- Whether an alternative of the task succeeded, or was requeued and is running.
@@ -64,7 +63,7 @@ local function make_retry(flow, flows)
   -- flags: to be added; the record must have one at least.
   local function reset_to_waiting(task, flags)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
-    task.flags = string.gsub(task.flags, '[^ajrdsmn]', '') .. flags
+    task.flags = string.gsub(task.flags, '[^ajrdstmn]', '') .. flags
     change_counter(task.queue, 'waiting', 1)
     task.state, task.version, task.since, task.worker = 'w', task.version + 1, now, '-'
     task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
@@ -88,7 +87,7 @@ local function make_retry(flow, flows)
 
   -- A callback starts anew at each end of its flow, and what it spawns and publishes then is no repetition.
   function retry.reset_callback(task, flags)
-    redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id)
+    redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id, KEYS[1] .. 'steps:' .. task.id)
     save_checkpoint(task, 'round', task.version)
     reset_to_waiting(task, flags)
   end

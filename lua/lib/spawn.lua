@@ -5,8 +5,8 @@ Shared by tasks/spawn and flows/add_tasks. A request is "<id>|<fence> <child> <m
 the child's id, a (attached) or d (detached), and a digest of the child's name and arguments. A "!" after the mode says
 that another task with the child's unique key is an error, and does not count as the child.
 
-HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives until the parent has succeeded or
-its record goes, whatever becomes of the children: see lib/retention.
+HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives as long as the parent's
+record, whatever becomes of the children: see lib/retention.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard it checks the claim,
 notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the child's shard it makes the child. There
@@ -38,7 +38,7 @@ local function continue_child(old)
   local child = load_record(old.id) or old
   if child ~= old then
     child.version = child.version + old.version
-    for letter in string.gmatch(old.flags, '[srd]') do add_flag(child, letter) end
+    for letter in string.gmatch(old.flags, '[srdt]') do add_flag(child, letter) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
 end

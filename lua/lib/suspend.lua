@@ -3,13 +3,14 @@ lib/suspend: lets a task wait for tasks, an approval, a signal or a time without
 
 A handler's wait is JSON in checkpoint:<id>, field wait: {"kind":"tasks|approval|signal|time","key":<text>,
 "ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of the task; by default
-it is the key. The result goes to the field w:<id>, and the handler is run again from its start. A
+it is the key. An approval also has "request":<text>, which a person's answer may name, and "proposal":<JSON as text>.
+The result goes to the field w:<id>, and the handler is run again from its start. A
 step of a flow that only waits has no handler: its option w says for what (a, or s:<signal>, percent-encoded), and
 the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
 
   tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
             For those of other shards see lib/remote_waits
-  approval  tasks/resolve_approval
+  approval  tasks/resolve_approval; ZSET approvals lists the task, see tasks/list_approvals
   signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/signal_queue
   time      due member z<id>, which is also the timeout of the other waits; the field until says when
 
@@ -71,7 +72,7 @@ local function make_waits()
   -- Whether the present wait of a handler names another task.
   function waits.is_waiting_for(id, other_id)
     local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    return wait and string.find(wait, other_id, 1, true) ~= nil
+    return wait and string.find(wait, '"' .. other_id .. '"', 1, true) ~= nil
   end
 
   -- Removes all that would resume the task.
@@ -80,6 +81,7 @@ local function make_waits()
     if task.state == 'p' then change_counter(task.queue, 'suspended', -1) end
     redis.call('ZREM', KEYS[1] .. 'due', 'z' .. task.id)
     if not option(task, 'f') then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
+    if not wait or wait.kind == 'approval' then redis.pcall('ZREM', KEYS[1] .. 'approvals', task.id) end
     if wait and wait.kind == 'signal' then redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id) end
     if wait and wait.kind == 'tasks' and redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'open') == 1 then
       for _, id in ipairs(wait.ids) do
@@ -108,6 +110,7 @@ local function make_waits()
     task.state, task.version, task.since, task.worker = 'p', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     if not option(task, 'f') then redis.call('ZADD', KEYS[1] .. 'waiting', now, task.id) end
+    if wait.kind == 'approval' then redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id) end
     local what = string.gsub(wait.kind == 'signal' and wait.name or wait.key, '%c', ' ')
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))
   end

@@ -13,7 +13,7 @@ ARGV[3...]         suspects, at most 1000, each: kind, subject
          due       a member: whether it has a task that still waits for it
          dead      an id: whether it is a dead letter
          cancel    an id: whether it is running
-         payload, saved, need, children, spawned, needs  an id: whether its task exists
+         payload, saved, steps, need, children, spawned, needs  an id: whether its task exists
          flow      an id: whether its counters are right, unless it has more than 20,000 tasks, and whether
                    the right indexes list it
          left      <id> <token> <open>: whether so many tasks of a flow are unfinished, see flows/count_unfinished_page
@@ -60,6 +60,7 @@ local repairs = {
   ripple = repair_edge_progress, waiting = repair_waiting_entry, flow = repair_flow,
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
+  steps = repair_leftover('steps:', 'steps of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'), needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),

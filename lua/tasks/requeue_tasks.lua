@@ -11,8 +11,8 @@ Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not w
                         does not go on by it at once
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
-old fences are refused. It continues at its last checkpoint, and repeats waits that failed. Tasks that waited for it
-were told of its first end, and are not told of the next unless they wait again.
+old fences are refused. Unless it has succeeded, it keeps its steps and its checkpoint, and repeats waits that failed.
+Tasks that waited for it were told of its first end, and are not told of the next unless they wait again.
 A step without a handler cannot be requeued.
 
 A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
@@ -44,11 +44,12 @@ local function requeue(task)
     change_counter(task.queue, 'bytes', -task_bytes(task))
   else
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
-    redis.call('PERSIST', KEYS[1] .. 'p:' .. task.id)
+    on_task_keys(task.id, 'PERSIST')
   end
+  if task.state == 's' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id, KEYS[1] .. 'spawned:' .. task.id) end
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
-  local flags = string.gsub(task.flags, '[^ajrdsmnvzy]', '')
+  local flags = string.gsub(task.flags, '[^ajrdstmnvzy]', '')
   if not option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 0 then
     flags = string.gsub(flags, 'z', '') -- its old edges are gone, and new ones are for its next end
   end

@@ -10,6 +10,7 @@ ARGV[4]  by        who decides
 ARGV[5]  note      a comment, "" for none
 ARGV[6]  value     JSON that goes with an approval
 ARGV[7]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[8]  request   the request that the person saw, see lib/suspend; "" for the present one
 
 Returns  {"ok"}                 the task continues; a step has ended
          {"other", key}         it waits for another approval: nothing was changed
@@ -58,7 +59,8 @@ if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
 if not wait or wait.kind ~= 'approval' then return { 'state', task.state } end
 local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
 local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
-if ARGV[3] ~= '' and ARGV[3] ~= wait.key and ARGV[3] ~= numbered then
+if ARGV[3] ~= '' and ARGV[3] ~= wait.key and ARGV[3] ~= numbered
+  or ARGV[8] ~= '' and ARGV[8] ~= (wait.request or task.id) then
   return { 'other', occurrence > 1 and numbered or wait.key }
 end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)

@@ -26,10 +26,7 @@ async def answer(
     step: str = "",
     *,
     approved: bool,
-    by: str,
-    note: str,
-    value: Any = None,
-    key: str = "",
+    **answer: Any,
 ) -> None:
     """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
 
@@ -42,11 +39,8 @@ async def answer(
             await _refuse_task_id(engine, task_id, step)
             raise
     try:
-        await engine.run(
-            approvals_and_signals.resolve_approval(
-                task_id, approved=approved, by=by, note=note, value=value, key=key
-            )
-        )
+        call = approvals_and_signals.resolve_approval(task_id, approved=approved, **answer)
+        await engine.run(call)
     except TaskNotFound:
         await _refuse_flow_id(engine, task_id)
         raise

@@ -12,9 +12,11 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from coordq.base import clock
+from coordq.base.content_hash import short_hash
 from coordq.errors import CoordqError
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.durable_context import ClaimLike, ContextBackendProtocol, DurableContext
+from coordq.work.handlers.identity import running_task
 from coordq.work.handlers.messaging_context import MessagingContext
 from coordq.work.tasks.progress import Progress, make_progress
 from coordq.work.tasks.spec import MAX_ATTEMPTS
@@ -110,6 +112,8 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._backend = backend
         self._unavailable = unavailable_reason
         self._waits = None
+        self._steps = None
+        self._main_task = running_task()
         self._client: Any = None
         self._progress = _NO_PROGRESS
         self._tasks = ()
@@ -137,9 +141,11 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """A key for other systems that refuse to do the same thing twice.
 
         It belongs to the task, not to the attempt: a second attempt sends the same key, so what the
-        first one did is recognised. Add a suffix if one run does several things.
+        first one did is recognised. Inside a step it belongs to that step. Add a suffix if a run or
+        a step does several things.
         """
-        return f"coordq:{self._claim.id}"
+        step = f":{short_hash(self._step.id.encode(errors='replace'))}" if self._step else ""
+        return f"coordq:{self._claim.id}{step}"
 
     @property
     def attempt(self) -> int:
@@ -268,6 +274,8 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
 
         total = (self.spent or 0.0) + check_units("spend", units)
         self.spent = check_units("spend", total)
+        if step := self._step:
+            step.cost += units
 
     def log(self, text: object) -> None:
         """Add a line, at most 8,192 characters, to the task's log, which keeps the latest ones."""

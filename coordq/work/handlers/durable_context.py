@@ -1,4 +1,4 @@
-"""The part of a handler's context that outlives its run: checkpoints, spawned tasks, waits.
+"""The part of a handler's context that outlives its run: steps, checkpoints, spawns and waits.
 
 Its methods use the worker's own connection. They are awaited in an async handler and block in a
 sync one. If something that a handler waits for has not happened yet, the run ends. The task holds
@@ -7,25 +7,42 @@ no slot meanwhile, and then runs again from its start, on any worker.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
-from coordq.base.ids import child_id, is_id
+from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_key, check_name
 from coordq.base.wording import closest
 from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
-from coordq.work.handlers.call_site import find_call_site
-from coordq.work.handlers.wait_state import SPAWN, Waits, dump_checkpoint, task_error
+from coordq.work.handlers.identity import running_task
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.handlers.wait_state import Waits, dump_checkpoint, task_error
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.options import INSTEAD_OF, NAMES
 from coordq.work.tasks.result_refs import ParentOutcome
 
+if TYPE_CHECKING:
+    from coordq.work.handlers.steps import StepCall, Steps
+    from coordq.work.tasks.calls.steps import StoredStep
+
 T = TypeVar("T")
+P = ParamSpec("P")
+PROPOSAL_MAX: Final = 256 * 1024
+"""Bytes of JSON."""
 Work = Coroutine[Any, Any, Any]
+_WAIT_KINDS: Final = {
+    "wait_for": "tasks",
+    "wait_approval": "approval",
+    "wait_signal": "signal",
+    "sleep": "time",
+}
+_log: Final = logging.getLogger("coordq.worker")
 _ENDED: Final = ("succeeded", "failed", "cancelled")
 
 
@@ -53,8 +70,23 @@ class ClaimLike(Protocol):
 class ContextBackendProtocol(Protocol):
     """Sends to Redis what a handler asks for, on the worker's event loop."""
 
-    def checkpoint(self, claim: Any, body: bytes, /) -> Coroutine[Any, Any, None]:
+    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
         """Save a state; if the claim is lost, the run is stopped."""
+
+    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
+        """The steps that earlier runs have stored."""
+
+    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
+        """The result of one of these steps, as JSON."""
+
+    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
+        """Store a step; if the claim is lost, the run is stopped."""
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Cancel what a suspended handler still awaits beside the caller."""
+
+    async def run_in_thread(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Call a blocking function outside the event loop."""
 
     def spawn(self, claim: Any, child: SpawnRequest, /) -> Coroutine[Any, Any, str]:
         """Make a task, and return its id."""
@@ -89,7 +121,7 @@ class SpawnRequest:
     key: str
     """Its name among the tasks of the same handler; its id is computed from it."""
     has_key: bool
-    """Whether the handler gave the key; otherwise it follows from the order of calls."""
+    """Whether the handler gave the key; otherwise it follows from the name of the task."""
     after: tuple[str, ...]
     """Ids of tasks that must succeed first."""
     options: Mapping[str, Any]
@@ -105,7 +137,9 @@ class DurableContext:
         "_backend",
         "_cancelled",
         "_claim",
+        "_main_task",
         "_over",
+        "_steps",
         "_unavailable",
         "_waits",
     )
@@ -115,7 +149,9 @@ class DurableContext:
     _claim: ClaimLike
     _backend: ContextBackendProtocol | None
     _unavailable: str
+    _main_task: object
     _over: bool
+    _steps: Steps | None
     _waits: Waits | None
 
     @property
@@ -135,6 +171,44 @@ class DurableContext:
         """The wait that ended the run, even if the handler goes on. For the executor."""
         return None if self._waits is None else self._waits.suspended_by
 
+    @overload
+    def step(
+        self, key: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def step(self, key: str, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+
+    def step(self, key: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `fn(*args, **kwargs)` once, and return its stored result in all later runs.
+
+        A step that raises stores nothing. It runs again, as does a step that was running when its
+        worker died. Inside a step, `ctx.idempotency_key` is a key for that step.
+
+        Args:
+            key: the name of the step. Steps in different asyncio tasks or threads need different
+                keys.
+            fn: its result is JSON, or has the type of its return annotation, such as a pydantic
+                model. In an async handler it may be async; a plain function runs in a thread.
+            *args: passed to `fn`; they are not stored.
+            **kwargs: likewise.
+
+        Raises what `fn` raises, InvalidInput (ambiguous-key, result-not-json), PayloadTooLarge.
+        """
+        if not isinstance(key, str) or not key or not callable(fn):
+            raise InvalidInput(
+                'ctx.step takes a key, a function and its arguments: write ctx.step("plan", plan, '
+                "topic), not plan(topic)."
+            )
+        check_key(key)
+        backend = self._usable_backend("step")
+        if self._steps is None:
+            from coordq.work.handlers.steps import Steps
+
+            self._steps = Steps(self._claim, backend, self._waits_of_run())
+        call = self._steps.identify(key, fn, args, kwargs)
+        return self._steps.run(call) if self._is_awaited() else self._steps.run_blocking(call)
+
     def checkpoint(self, state: Any) -> Any:
         """Save `state` (any JSON, up to 1 MiB), so that a later run can continue from here.
 
@@ -145,10 +219,10 @@ class DurableContext:
         Raises InvalidInput, PayloadTooLarge, RedisFull.
         """
         body = dump_checkpoint(self._claim.spec.name, state)
-        site = find_call_site()
+        self._refuse_inside_step("checkpoint")
 
         async def save(backend: ContextBackendProtocol) -> None:
-            await backend.checkpoint(self._claim, self._waits_of_run().with_occurrences(body, site))
+            await backend.checkpoint(self._claim, self._waits_of_run().with_completed(body))
             self._waits_of_run().set_state(read_json(body))  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
@@ -166,7 +240,7 @@ class DurableContext:
     ) -> Any:
         """Make a task, by its name or function, and return its id.
 
-        It is made once for each key, however often and however late this task runs again. Its
+        It is made once, however often and however late this task runs again. Its
         result is kept while this task can run again, and at least for a day (option result_ttl).
         It is cancelled with this task. In a flow it becomes a part of the flow, which ends only
         after it. Make all tasks that belong together before you wait for them.
@@ -174,25 +248,34 @@ class DurableContext:
         Args:
             task: its name, or its function.
             args: its arguments.
-            key: its name among the tasks of this one, and in a flow its name there; by default it
-                follows from the order of calls.
+            key: its name among the tasks of this one, and in a flow its name there; by default the
+                name of the task. Spawns in different asyncio tasks or threads need different keys.
             after: ids of tasks that must succeed first.
             detached: it goes on when this task or its flow is cancelled, is no part of the flow,
                 and its result is kept beyond result_ttl only once it has been waited for.
             **options: as in coordq.TaskOptions.
 
         Raises Refused (flow-ended, dependency-cycle), RedisFull and InvalidInput, whose code is
-        spawn-key-reused if the key was used with another task or other arguments, in this run or an
-        earlier one. A loop that continues from checkpoints needs keys for children that are equal.
+        spawn-key-reused if an earlier run made this call with other arguments, or ambiguous-key.
         """
         check_key(key)
         _check_spawn(task, args, options)
         after_ids = tuple(_id_of(one) for one in ((after,) if isinstance(after, str) else after))
-        child = SpawnRequest(task, args, key, bool(key), after_ids, options, detached)
-        child = replace(
-            child, key=self._waits_of_run().key_for_flow_end(key or self._key_by_order(child))
-        )
-        return self._run_on_backend("spawn", lambda backend: backend.spawn(self._claim, child))
+        waits, step = self._waits_of_run(), self._step
+        name = key or (task if isinstance(task, str) else task.name)
+        number = waits.count(f"spawn {name}", "spawn", key, inside=step)
+        child_key = f"{step.id}/" if step else ""
+        child_key += name if number == 1 else f"{name}#{number}"
+        child_key = waits.key_for_flow_end(child_key)
+        child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
+
+        async def spawn(backend: ContextBackendProtocol) -> str:
+            task_id = await backend.spawn(self._claim, child)
+            if step is None:
+                waits.completed(f"spawn {name}")
+            return task_id
+
+        return self._run_on_backend("spawn", spawn)
 
     def add_tasks(self, steps: Sequence[Any], edges: Sequence[Any]) -> Any:
         """Add planned steps and edges to the flow. For the task that expands maps."""
@@ -218,12 +301,12 @@ class DurableContext:
             return_errors: return TaskFailed and TaskCancelled among the results, instead of raising
                 the first.
 
-        Raises TaskFailed, TaskCancelled, WaitExpired, TaskNotFound. If tasks would wait for each
-        other, one of them becomes a dead letter, with the reason `dependency-cycle`.
+        Raises TaskFailed, TaskCancelled and WaitExpired, which are not retried, and TaskNotFound.
+        If tasks would wait for each other, one of them becomes a dead letter (`dependency-cycle`).
         """
         single = isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable)
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
-        wait = self._wait("tasks", key, timeout=timeout, ids=ids)
+        wait = self._wait("wait_for", key, timeout=timeout, about=_digest(ids))
 
         async def results(backend: ContextBackendProtocol) -> Any:
             if self._waits_of_run().has_result(wait.id):
@@ -236,7 +319,7 @@ class DurableContext:
             ]
             if unfinished:
                 wait.ids = tuple(dict.fromkeys(unfinished))
-                raise self._waits_of_run().suspend(wait)
+                raise await self._suspend(backend, wait)
             failed = [one for one, outcome in found.values() if outcome.state != "succeeded"]
             if failed and self.flow_id:  # they may have ended since the call above
                 await backend.keep_tasks(self._claim, failed)
@@ -245,19 +328,33 @@ class DurableContext:
 
         return self._run_on_backend("wait_for", results)
 
-    def wait_approval(self, key: str = "", *, timeout: float | timedelta | None = None) -> Any:
-        """Wait until a person approves with `coordq approve <id>`. Returns the value they gave.
+    def wait_approval(
+        self, key: str = "", *, proposal: Any = None, timeout: float | timedelta | None = None
+    ) -> Any:
+        """Wait until a person approves. Returns a `coordq.Approval` with `by`, `note` and `value`.
 
         Each call needs an approval of its own, also with the same key.
 
         Args:
-            key: what is to be approved. Without one, an approval holds only for the code that
-                asked: it is asked for again after a deploy has changed the handler.
+            key: the name of the approval; it is required.
+            proposal: what the person is asked to approve: JSON or a model, up to 256 KiB. If a
+                later run has another proposal, it asks again, so compute it in a step.
             timeout: seconds, or a timedelta.
 
-        Raises ApprovalRejected, WaitExpired.
+        Raises ApprovalRejected and WaitExpired, which are not retried; InvalidInput
+        (ambiguous-key), PayloadTooLarge.
         """
-        return self._wait_until(self._wait("approval", key, timeout=timeout))
+        from coordq.work.tasks.type_codec import dump_json
+
+        if key == "":
+            raise InvalidInput(
+                'ctx.wait_approval needs a key that says what for: ctx.wait_approval("publish").',
+                code="ambiguous-key",
+            )
+        text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
+        wait = self._wait("wait_approval", key, timeout=timeout, about=value_digest(proposal))
+        wait.proposal = text.decode()
+        return self._wait_until(wait)
 
     def wait_signal(
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
@@ -268,86 +365,116 @@ class DurableContext:
 
         Raises WaitExpired.
         """
-        return self._wait_until(self._wait("signal", key, name=name, timeout=timeout))
+        return self._wait_until(
+            self._wait("wait_signal", key, timeout=timeout, about=check_name("signal", name))
+        )
 
     def sleep(self, seconds: float | timedelta, *, key: str = "") -> Any:
         """Wait for `seconds` (or a timedelta), however long, without holding a slot."""
-        return self._wait_until(self._wait("time", key, timeout=seconds))
+        return self._wait_until(self._wait("sleep", key, timeout=seconds))
+
+    async def finish_steps(self) -> None:
+        """Let the running steps end, and no others begin. For the executor."""
+        if self._steps is not None:
+            await self._steps.close()
+
+    async def start_over(self) -> None:
+        """Delete the checkpoint and the steps, so that they are done again. For the executor."""
+        backend = self._usable_backend("start_over")
+        await backend.checkpoint(self._claim, b"null", forget_steps=True)
 
     # Shared by the methods above
+
+    @property
+    def _step(self) -> StepCall | None:
+        """The step inside which the caller runs."""
+        return self._steps.current if self._steps else None
+
+    def _refuse_inside_step(self, method: str) -> None:
+        if step := self._step:
+            raise InvalidInput(
+                f"ctx.{method} cannot be called inside the step {step.key!r}, which must run from "
+                "its start to its end. Call it in the handler, before or after the step.",
+                code="inside-step",
+                key=step.key,
+            )
 
     def _waits_of_run(self) -> Waits:
         if self._waits is None:
             self._waits = Waits(getattr(self._claim, "saved_state", None))
+        if self._asynchronous and (task := running_task()) not in (None, self._main_task):
+            self._waits.branches.add(task)
         return self._waits
 
-    def _key_by_order(self, child: SpawnRequest) -> str:
-        from coordq.work.handlers.spawn import spawn_digest
-
-        waits, site = self._waits_of_run(), find_call_site()
-        counter = waits.counter(SPAWN)
-        number = counter.count(site, spawn_digest(child), may_skip=waits.state_was_read)
-        if waits.state_was_read and (first := counter.equal_earlier_round(site)):
-            key = waits.key_for_flow_end(f"{SPAWN}.{first}")
-            raise InvalidInput(
-                "ctx.spawn: this loop has spawned the same task with the same arguments before a "
-                "checkpoint, and a run that continues from there could not tell the two apart. "
-                "Give each its own key=, such as the number of the round.",
-                code="spawn-key-reused",
-                key=key,
-                id=child_id(self._claim.id, key),
-            )
-        return f"{SPAWN}.{number}"
-
     def _wait(
-        self,
-        kind: str,
-        key: str,
-        *,
-        timeout: float | timedelta | None,
-        name: str = "",
-        ids: Sequence[str] = (),
+        self, method: str, key: str, *, timeout: float | timedelta | None, about: str = ""
     ) -> Suspended:
+        """Give a wait its identity. about: the signal, or a digest of the tasks or the proposal."""
         check_key(key)
-        if kind == "signal":
-            check_name("signal", name)
-        question = f"{kind} {_digest(ids) if ids else name} {key}"
-        waits, site = self._waits_of_run(), find_call_site()
-        names_round = site.may_differ_by_round(key, name, *ids)
-        occurrence = waits.next_occurrence(question, site, names_round=names_round)
-        if kind == "approval" and not key:
-            question = f"@{site.id} {question}"
-        key = key or f"{name or kind}.{occurrence}"
-        return Suspended(
-            kind, key, name=name, timeout=timeout, question=question, occurrence=occurrence
-        )
+        self._refuse_inside_step(method)
+        kind = _WAIT_KINDS[method]
+        name, subject = about if kind == "signal" else "", f"{kind} {about} {key}"
+        if kind == "tasks" and timeout is None:
+            number = 0  # the tasks alone decide its result, so all such waits are the same
+        else:
+            number = self._waits_of_run().count(subject, method, key)
+        key = key or f"{name or kind}.{number or 1}"
+        return Suspended(kind, key, name=name, timeout=timeout, subject=subject, occurrence=number)
 
     def _wait_until(self, wait: Suspended) -> Any:
-        async def value(_: ContextBackendProtocol) -> Any:
+        async def value(backend: ContextBackendProtocol) -> Any:
             waits = self._waits_of_run()
-            if wait.kind == "time" and (waits.has_result(wait.id) or not wait.timeout_s):
-                return None
             if waits.has_result(wait.id):
                 return waits.get_result(wait)
-            raise waits.suspend(wait)
+            if wait.kind == "time" and not wait.timeout_s:
+                return None
+            if wait.kind == "approval" and waits.has_unused_answer(wait.key):
+                _log.warning(
+                    "task %s asks for the approval %r again, because its proposal differs from "
+                    "the one that was answered. Compute the proposal in ctx.step.",
+                    self._claim.id,
+                    wait.key,
+                )
+            raise await self._suspend(backend, wait)
 
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
         return self._run_on_backend(method, value)
 
-    def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
-        """Run something on the backend; returns a coroutine in an async handler."""
-        backend = self._backend
-        if backend is None:
+    async def _suspend(self, backend: ContextBackendProtocol, wait: Suspended) -> Suspended:
+        """Store the running steps, stop the rest of the handler, and return the wait to raise."""
+        await asyncio.sleep(0)  # steps that were started together with the wait may begin
+        first = self._waits_of_run().suspend(wait)
+        await self.finish_steps()
+        if self._asynchronous:
+            backend.cancel_branches(self._claim)
+            for task in self._waits_of_run().branches:
+                if task is not running_task():
+                    task.cancel()
+        return first
+
+    def _is_awaited(self) -> bool:
+        """Whether the caller awaits: an async handler does, except in the thread of a step."""
+        return self._asynchronous and (self._step is None or running_task() is not None)
+
+    def _usable_backend(self, method: str) -> ContextBackendProtocol:
+        """The backend, unless the run has none, or is over."""
+        if self._backend is None:
             reason = self._unavailable or "the task is not running in a worker"
             raise Refused(
                 f"ctx.{method} is not available here: {reason}.",
                 code="no-durable-context",
                 what=method,
             )
-        self._waits_of_run().check()
+        if self._steps is None or not self._steps.any_running:
+            self._waits_of_run().check()
         if self._cancelled or self._over:
-            _stop()
-        return work(backend) if self._asynchronous else backend.run_blocking(work(backend))
+            raise asyncio.CancelledError
+        return self._backend
+
+    def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
+        """Run something on the backend; returns a coroutine in an async handler."""
+        backend = self._usable_backend(method)
+        return work(backend) if self._is_awaited() else backend.run_blocking(work(backend))
 
 
 def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:
@@ -369,12 +496,6 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
 
 def _digest(ids: Sequence[str]) -> str:
     return hashlib.blake2b("".join(sorted(ids)).encode(), digest_size=8).hexdigest()
-
-
-def _stop() -> NoReturn:
-    from asyncio import CancelledError
-
-    raise CancelledError
 
 
 def _id_of(task: Any) -> str:

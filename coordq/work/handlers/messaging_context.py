@@ -37,6 +37,10 @@ class MessagingContext:
         """A client of the worker's own namespace."""
         raise NotImplementedError
 
+    @property
+    def _step(self) -> Any:
+        raise NotImplementedError
+
     def _waits_of_run(self) -> Waits:
         raise NotImplementedError
 
@@ -126,7 +130,8 @@ class MessagingContext:
                     "task. `ctx.client.bus` takes it.",
                     option=option,
                 )
-        self._waits_of_run().check()
+        if self._step is None:
+            self._waits_of_run().check()
         envelope = {"sender": self.agent}
         if not self._tasks:
             envelope |= self._origin()
@@ -145,7 +150,8 @@ class MessagingContext:
 
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """An id that is the same for a repeat, and differs between handlers of one message."""
-        position = f"={key}" if key else self._waits_of_run().next_message(str(topic), content)
-        listener = self._waits_of_run().key_for_flow_end(getattr(self._claim, "handled_by", ""))
+        waits = self._waits_of_run()
+        position = f"={key}" if key else waits.next_message(str(topic), content, self._step)
+        listener = waits.key_for_flow_end(getattr(self._claim, "handled_by", ""))
         found: str = self.client.bus.derive_id(topic, self._claim.id, f"{listener}\0{position}")
         return found

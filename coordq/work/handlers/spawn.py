@@ -71,11 +71,10 @@ def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
 
 def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
     """The error for a key that belongs to a child with another name or other arguments."""
-    origin = "" if child.has_key else ", which follows from the order of calls,"
     return InvalidInput(
-        f"ctx.spawn: the key {child.key!r}{origin} belongs to task {first_id}, which has another "
-        "name or other arguments. Give each child its own key=, and keep values that differ from "
-        "run to run, such as the time, in a checkpoint.",
+        f"ctx.spawn: in an earlier run the key {child.key!r} made task {first_id}, which has "
+        "another name or other arguments. Compute values that differ from run to run, such as the "
+        "time or the answer of a model, in ctx.step.",
         code="spawn-key-reused",
         key=child.key,
         id=first_id,
@@ -84,10 +83,15 @@ def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
 
 def spawn_digest(child: SpawnRequest) -> str:
     """A digest of the child's name and arguments that is the same in every process."""
+    return value_digest([_name_of(child), child.args or {}])
+
+
+def value_digest(value: Any) -> str:
+    """A digest of a value that is the same in every process."""
     try:
-        text = _canonical([_name_of(child), child.args or {}])
+        text = _canonical(value)
     except (ValueError, RecursionError):
-        text = b""  # making the task refuses them, and says why
+        text = b""  # what is stored is refused with a reason
     return hashlib.blake2b(text, digest_size=12).hexdigest()
 
 

@@ -4,31 +4,32 @@ A handler that waits runs again from its start when what it waits for has happen
 each wait is in HASH checkpoint:<id> under `w:<id of the wait>`. There the same call finds it in the
 next run, and continues at once.
 
-The id of a wait is its question and its occurrence. The question is the kind, the signal or tasks
-that it waits for, and the handler's key. The occurrence numbers equal questions from 1, see
-`call_site.py`. Only its place says what an approval without a key is about, so its id begins
-with `@<call site> `.
+The id of a wait is its subject and its occurrence, see `identity.py`. The subject is the kind, the
+signal, tasks or proposal that it waits for, and the handler's key.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
-from coordq.base.content_hash import digest
+from coordq.base.content_hash import digest, short_hash
 from coordq.base.json_fields import JSONFields, read_json
-from coordq.base.untrusted_data import check_shape
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
-from coordq.work.handlers.call_site import SHAPE, CallCounter, CallSite
+from coordq.work.handlers.identity import Occurrences, ambiguous_key
+from coordq.work.tasks.calls.approvals_and_signals import Approval
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.result_refs import ParentOutcome
 
+if TYPE_CHECKING:
+    from coordq.work.handlers.steps import StepCall
+
 STATE: Final = "state"
 WAIT: Final = "w:"
-SPAWN: Final = "spawn"
-"""Spawns without a key are counted like a question."""
+REPLAYED: Final = "_replayed"
+"""An attribute of the errors that a wait raises. Each later attempt would get the same error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +41,8 @@ class SavedState(JSONFields):
     results: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
     """Results of waits, by id: {"value": ...} or {"error": ..., "by": ..., "note": ...}. None: the
     wait failed, and is repeated because the task was requeued."""
-    occurrences: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """By question: its CallCounter at the last checkpoint."""
+    completed: Sequence[str] = ()
+    """Hashes of the subjects of the steps, waits and spawns that came before the checkpoint."""
     round: int = 0
     """Of a callback: differs for each end of its flow, and is 0 for the first."""
 
@@ -56,9 +57,9 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         for name, text in fields.items()
         if name.startswith(WAIT)
     }
-    state, _, counts = fields.get(STATE, b"null").partition(b"\n")
-    occurrences = check_shape(read_json(counts or b"{}"), {str: SHAPE})
-    return SavedState(read_json(state), came, occurrences, int(fields.get("round", 0)))
+    state, _, hashes = fields.get(STATE, b"null").partition(b"\n")
+    completed = hashes.decode().split()
+    return SavedState(read_json(state), came, completed, int(fields.get("round", 0)))
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
@@ -70,15 +71,16 @@ def dump_checkpoint(task: str, state: Any) -> bytes:
 
 
 class Waits:
-    """The waits of one run."""
+    """What one run knows of earlier runs, and the calls that it has made itself."""
 
     __slots__ = (
-        "_answered",
-        "_counters",
-        "_loops_continued",
+        "_before_checkpoint",
+        "_completed",
+        "_occurrences",
         "_published",
         "_saved",
         "_state_digest",
+        "branches",
         "state",
         "state_was_read",
         "suspended_by",
@@ -86,11 +88,11 @@ class Waits:
 
     def __init__(self, saved_state: SavedState | None = None) -> None:
         self._saved = saved_state or _EMPTY
-        self._counters: dict[str, CallCounter] = {}
-        self._loops_continued: set[str] = set()
-        self._answered = {
-            one.partition(" ")[2] if one.startswith("@") else one for one in self._saved.results
-        }
+        self._occurrences = Occurrences()
+        self._before_checkpoint = set(self._saved.completed)
+        self._completed: set[str] = set()
+        self.branches: WeakSet[Any] = WeakSet()
+        """The asyncio tasks that the handler has started and that have used its context."""
         self.set_state(self._saved.state)
         self.state_was_read = False
         """Whether the handler knows its checkpoint, and so may leave out what came before it."""
@@ -104,47 +106,53 @@ class Waits:
         self.state: Any = state
         self._state_digest = "" if state is None else digest(state)
 
-    def next_message(self, topic: str, content: object) -> str:
+    def next_message(self, topic: str, content: object, step: StepCall | None) -> str:
         """A hash of a message and of those before it to that topic.
 
-        A handler that reads its checkpoint may skip messages, so only those since then count.
+        A handler that reads its checkpoint may skip messages, so only those since then count. It
+        also skips the messages of a completed step, so each step counts its own.
         """
-        since = self._state_digest if self.state_was_read else ""
-        found = digest(self._published.get((topic, since), since), content)
-        self._published[topic, since] = found
+        published = step.published if step else self._published
+        since = step.id if step else self._state_digest if self.state_was_read else ""
+        found = published[topic, since] = digest(published.get((topic, since), since), content)
         return found
 
     def key_for_flow_end(self, key: str) -> str:
         """The key of a spawn or publish. In a callback it is new after each retry of the flow."""
         return f"{key}:{self._saved.round}" if self._saved.round else key
 
-    def counter(self, question: str) -> CallCounter:
-        """The counter of the waits with that question, or of SPAWN."""
-        if question not in self._counters:
-            saved, answered = self._saved.occurrences.get(question), self._answered
-            self._counters[question] = CallCounter(saved, lambda n: f"{question}#{n}" in answered)
-        return self._counters[question]
+    def count(self, subject: str, method: str, key: str, *, inside: StepCall | None = None) -> int:
+        """Count a call, and return its occurrence. Raises InvalidInput (ambiguous-key)."""
+        if inside is not None:
+            return inside.occurrences.count(subject, method, key)
+        if self.state_was_read and _hash(subject) in self._before_checkpoint:
+            raise ambiguous_key(
+                method,
+                key,
+                "both before and after a checkpoint, and a handler that reads ctx.state may have "
+                "skipped the earlier call",
+                or_else=". If it is the same call, make it before ctx.state is read, or skip it",
+            )
+        return self._occurrences.count(subject, method, key)
 
-    def next_occurrence(self, question: str, site: CallSite, *, names_round: bool) -> int:
-        """Count a wait, and return its number among those with the same question.
+    def completed(self, subject: str) -> None:
+        """Note that a call has its result, so that the next checkpoint may let runs skip it."""
+        self._completed.add(subject)
 
-        names_round: the question may differ in each round of a loop. Then the same question is
-        the same round, unless it is known to come twice, or the loop is past its checkpoint.
-        """
-        repeats = f"{question}#2" in self._answered or bool(site.loops & self._loops_continued)
-        counter = self.counter(question)
-        number = counter.count(site, may_skip=self.state_was_read and (repeats or not names_round))
-        if names_round and counter.is_past_checkpoint and f"{question}#1" in self._answered:
-            self._loops_continued |= site.loops
-        return number
+    def with_completed(self, state: bytes) -> bytes:
+        """A checkpoint as it is stored: a second line lists the calls that came before it."""
+        self._before_checkpoint.update(map(_hash, self._completed))
+        self._completed.clear()
+        return f"{state.decode()}\n{' '.join(self._before_checkpoint)}".rstrip().encode()
 
-    def with_occurrences(self, state: bytes, site: CallSite) -> bytes:
-        """A checkpoint as it is stored: after waits and spawns, a second line counts them."""
-        stored = dict(self._saved.occurrences)
-        asked = {one.rpartition("#")[0] for one in self._answered} | {SPAWN}
-        for question in asked & self._counters.keys():
-            stored[question] = self._counters[question].store(site)
-        return state + b"\n" + json.dumps(stored).encode() if stored else state
+    def has_unused_answer(self, key: str) -> bool:
+        """Whether an approval with this key was answered, for a proposal that has not come up."""
+        subjects = {one.rpartition("#")[0] for one in self._saved.results if self.has_result(one)}
+        return any(
+            one.startswith("approval ") and one.split(" ", 2)[2] == key
+            for one in subjects - self._completed
+            if _hash(one) not in self._before_checkpoint
+        )
 
     def has_result(self, wait_id: str) -> bool:
         """Whether a wait has a result."""
@@ -153,20 +161,15 @@ class Waits:
     def get_result(self, wait: Suspended) -> Any:
         """The result of a wait. Raises WaitExpired, ApprovalRejected."""
         result = self._saved.results[wait.id] or {}
-        error = result.get("error")
+        self.completed(wait.subject)
+        error, by, note = result.get("error"), result.get("by", ""), result.get("note", "")
         if error is None:
-            return result.get("value")
-        if error == "timeout":
-            raise WaitExpired(f"The wait {wait.key!r} timed out.", key=wait.key)
+            value = result.get("value")
+            return Approval(by, note, value) if wait.kind == "approval" else value
         if error == "rejected":
-            by, note = result.get("by", ""), result.get("note", "")
-            raise ApprovalRejected(
-                f"{by or 'Somebody'} rejected {wait.key!r}{note and ': '}{note}.",
-                key=wait.key,
-                by=by,
-                note=note,
-            )
-        raise CoordqError(f"The wait {wait.key!r} ended with {error!r}.", key=wait.key)
+            message = f"{by or 'Somebody'} rejected {wait.key!r}{note and ': '}{note}."
+            raise _replayed(ApprovalRejected(message, key=wait.key, by=by, note=note))
+        raise _replayed(WaitExpired(f"The wait {wait.key!r} timed out.", key=wait.key))
 
     def check(self) -> None:
         """Raise the wait that ended the run, for a handler that caught it and went on."""
@@ -179,16 +182,21 @@ class Waits:
         return self.suspended_by
 
 
+def _hash(subject: str) -> str:
+    return short_hash(subject.encode(errors="surrogatepass"))
+
+
+def _replayed(error: CoordqError) -> CoordqError:
+    setattr(error, REPLAYED, True)
+    return error
+
+
 def task_error(task_id: str, outcome: ParentOutcome) -> CoordqError:
     """The error for a task that was waited for and has no result."""
     error = outcome.error or {}
     message = error.get("message", "no reason was recorded")
     if outcome.state == "cancelled":
-        return TaskCancelled(f"Task {task_id} was cancelled: {message}.", id=task_id)
+        return _replayed(TaskCancelled(f"Task {task_id} was cancelled: {message}.", id=task_id))
     reason = error.get("reason", "error")
-    return TaskFailed(
-        f"Task {task_id} is a dead letter ({reason}): {error.get('type', 'error')}: {message}",
-        id=task_id,
-        reason=reason,
-        error=error,
-    )
+    text = f"Task {task_id} is a dead letter ({reason}): {error.get('type', 'error')}: {message}"
+    return _replayed(TaskFailed(text, id=task_id, reason=reason, error=error))

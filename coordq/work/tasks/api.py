@@ -22,7 +22,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
-from coordq.work.tasks import arguments
+from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -32,7 +32,6 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.operations import list_tasks, wait_for_room
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
@@ -48,6 +47,8 @@ from coordq.work.tasks.task_builder import (
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.claims.api import AsyncClaimedTask
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.steps import StepRecord
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -150,7 +151,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
         """
         if self._shards > 1 or request.template.on_full != "reject":
-            return await wait_for_room(self._engine, request)
+            return await operations.wait_for_room(self._engine, request)
         return await self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     async def enqueue_many(
@@ -194,7 +195,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 done = result
                 if not result.created:
                     if result.no_room:
-                        done = await wait_for_room(self._engine, requests[at])
+                        done = await operations.wait_for_room(self._engine, requests[at])
                     enqueue.check_duplicate(requests[at], done)
                 results[at] = done
         return [results[at] for at in range(len(requests))]
@@ -280,7 +281,18 @@ class AsyncTasksAPI(AsyncAPIBase):
         have ended recently.
         """
         wanted = arguments.state(state)
-        return await list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
+        return await operations.list_tasks(
+            self._engine, state=wanted, queue=queue, name=name, limit=limit
+        )
+
+    async def steps(self, task_id: str) -> builtins.list[StepRecord]:
+        """Returns the steps that a task has completed, in that order. Raises TaskNotFound."""
+        stored = await operations.get_steps(self._engine, queries.check_task_id(task_id))
+        return [one.record(one.body) for one in stored]
+
+    async def children(self, task_id: str) -> dict[str, str]:
+        """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
+        return await operations.get_children(self._engine, queries.check_task_id(task_id))
 
     async def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -436,6 +448,10 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     # -- approvals and signals -----------------------------------------------------------------
 
+    async def approvals(self, task_id: str = "") -> builtins.list[ApprovalRequest]:
+        """Returns the approvals that tasks wait for, oldest first; or that of one task, if any."""
+        return await operations.list_approvals(self._engine, task_id)
+
     async def approve(
         self,
         task_id: str,
@@ -445,6 +461,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         note: str = "",
         value: Any = None,
         key: str = "",
+        request: str = "",
     ) -> None:
         """Approves what a task waits for, so that it goes on.
 
@@ -452,22 +469,32 @@ class AsyncTasksAPI(AsyncAPIBase):
         value: what the task receives.
         key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
             Default: the one that it waits for now.
+        request: the `id` of the request from `approvals()` that the person has seen.
 
-        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
+        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval, or for
+        another one than `key` or `request` names.
         """
+        answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         await features.load_operation_async("answer_approval")(
-            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
+            self._engine, task_id, step, approved=True, **answer
         )
 
     async def reject(
-        self, task_id: str, step: str = "", *, by: str = "", note: str = "", key: str = ""
+        self,
+        task_id: str,
+        step: str = "",
+        *,
+        by: str = "",
+        note: str = "",
+        key: str = "",
+        request: str = "",
     ) -> None:
         """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
 
         Arguments and errors are those of `approve`.
         """
         await features.load_operation_async("answer_approval")(
-            self._engine, task_id, step, approved=False, by=by, note=note, key=key
+            self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
         )
 
     async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:

@@ -99,7 +99,7 @@ class Suspended(BaseException):
         ids: Sequence[str] = (),
         name: str = "",
         timeout: float | timedelta | None = None,
-        question: str = "",
+        subject: str = "",
         occurrence: int = 1,
     ) -> None:
         self.kind = kind
@@ -108,8 +108,11 @@ class Suspended(BaseException):
         """The name of this wait within the task, for people."""
         self.occurrence = occurrence
         """Its number among the waits of the task that ask the same, from 1."""
-        self.id = f"{question}#{occurrence}" if question else key
+        self.subject = subject
+        self.id = f"{subject}#{occurrence}" if subject else key
         """Its result is stored under this, see `work/handlers/wait_state.py`."""
+        self.proposal = "null"
+        """Of an approval, as JSON."""
         self.ids = tuple(ids)
         self.name = name
         """Of a signal."""

@@ -170,6 +170,7 @@ class Task(JSONFields):
         """All fields, and what the task's options say about routing and its schedule."""
         return {
             **JSONFields.to_json(self),
+            "parent": self.spec.parent or None,
             "role": self.spec.role or None,
             "capabilities": list(self.spec.capabilities),
             "estimate_ms": self.spec.estimate_ms or None,

@@ -16,7 +16,7 @@ from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
-from coordq.work.tasks.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_headers, write_spec
+from coordq.work.tasks.spec import PRIORITIES, TaskSpec, write_headers, write_spec
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
@@ -80,8 +80,9 @@ class TaskOptions:
     estimate: Seconds = 0
     """How long a run is expected to take; 0: unknown. It limits nothing. Forecasts use it until a
     task of this name has succeeded in a flow or plan."""
-    result_ttl: Seconds = RESULT_TTL_S
-    """How long the record is kept after success or cancellation."""
+    result_ttl: Seconds | None = None
+    """How long the record is kept after success or cancellation. None: ten minutes, or a day if
+    the task has steps."""
     role: str = ""
     capabilities: tuple[str, ...] = ()
     """Only agents with this role and all these capabilities may run it."""
@@ -195,10 +196,10 @@ def _check_times(options: TaskOptions) -> None:
         "expires",
         "total_timeout",
         "estimate",
-        "result_ttl",
         "on_full_timeout",
     ):
         to_seconds(name, getattr(options, name))
+    _result_ttl(options)
     if options.at is not None:
         to_unix_ms(options.at)
         if options.delay:
@@ -211,6 +212,11 @@ def _check_times(options: TaskOptions) -> None:
     key = options.unique
     if key is not None and (not isinstance(key, str) or not key):
         raise InvalidOption(f"unique={key!r}: give text that is not empty.", option="unique")
+
+
+def _result_ttl(options: TaskOptions) -> int | None:
+    ttl = options.result_ttl
+    return None if ttl is None else math.ceil(to_seconds("result_ttl", ttl))
 
 
 def _check_duplicates(options: TaskOptions) -> None:
@@ -309,6 +315,11 @@ class TaskTemplate:
     batch_key: BatchKey = (False, False)
     """Tasks are sent in one call only if this is equal: (durable, force)."""
 
+    def for_child_of(self, parent: str) -> TaskTemplate:
+        """A copy for a task that `parent` spawns."""
+        spec = replace(self.spec, parent=parent)
+        return replace(self, spec=spec, spec_line=f"{self.spec_line} S={parent}")
+
     def line_with_trace(self) -> str:
         """`spec_line` with the current trace context, unless its headers have one."""
         context, headers = tracing.current_context(), self.spec.headers
@@ -352,7 +363,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         role=options.role,
         capabilities=tuple(sorted(set(options.capabilities))),
         max_attempts=options.max_attempts or 0,
-        result_ttl=math.ceil(to_seconds("result_ttl", options.result_ttl)),
+        result_ttl=_result_ttl(options),
         expires_ms=_ms(options.expires),
         total_timeout_ms=_ms(options.total_timeout),
         timeout_ms=_ms(options.timeout),

@@ -17,6 +17,7 @@
     E it is a callback, see lua/lib/propagate_completion.lua
     O its number among steps that wait for one signal after each other; only scripts read it
     P the plan that started it for an item; only scripts read it
+    S the task that spawned it
     B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
 """
 
@@ -42,7 +43,6 @@ MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
 MAX_CRASHES: Final = 3
 """The default, as in lua/lib/release_claim.lua."""
-RESULT_TTL_S: Final = 600
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
 
@@ -58,8 +58,8 @@ class TaskSpec:
     capabilities: tuple[str, ...] = ()
     max_attempts: int = 0
     """0: as the definition of the handler says, else MAX_ATTEMPTS."""
-    result_ttl: int = RESULT_TTL_S
-    """Seconds."""
+    result_ttl: int | None = None
+    """Seconds; None: 600, or a day if it has steps."""
     expires_ms: int = 0
     total_timeout_ms: int = 0
     timeout_ms: int = 0
@@ -98,6 +98,8 @@ class TaskSpec:
     """How long a run is expected to take; 0: unknown."""
     max_crashes: int = 0
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
+    parent: str = ""
+    """The id of the task that spawned it."""
 
     @property
     def route(self) -> str:
@@ -129,7 +131,7 @@ def write_spec(spec: TaskSpec) -> str:
         "r": requirement(spec.role, spec.capabilities),
         "m": str(spec.max_attempts or ""),
         "K": str(spec.max_crashes or ""),
-        "t": "" if spec.result_ttl == RESULT_TTL_S else str(spec.result_ttl),
+        "t": "" if spec.result_ttl is None else str(spec.result_ttl),
         "x": str(spec.expires_ms or ""),
         "d": str(spec.total_timeout_ms or ""),
         "y": str(spec.timeout_ms or ""),
@@ -149,6 +151,7 @@ def write_spec(spec: TaskSpec) -> str:
         "D": str(spec.delay_ms or ""),
         "w": quote(spec.waits_for, safe=":"),
         "B": ",".join(spec.depends_on),
+        "S": spec.parent,
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return f"{spec.queue} {spec.name}{given}"
@@ -178,7 +181,7 @@ def _parse(line: bytes) -> TaskSpec:
         capabilities=tuple(capabilities),
         max_attempts=int(options.get("m", 0)),
         max_crashes=int(options.get("K", 0)),
-        result_ttl=int(options.get("t", RESULT_TTL_S)),
+        result_ttl=int(options["t"]) if "t" in options else None,
         expires_ms=read_ms(options.get("x", 0)),
         total_timeout_ms=read_ms(options.get("d", 0)),
         timeout_ms=read_ms(options.get("y", 0)),
@@ -199,6 +202,7 @@ def _parse(line: bytes) -> TaskSpec:
         delay_ms=read_ms(options.get("D", 0)),
         waits_for=unquote(options.get("w", "")),
         depends_on=tuple(filter(None, options.get("B", "").split(","))),
+        parent=options.get("S", ""),
     )
 
 

@@ -147,15 +147,15 @@ def _field_values(item: object) -> Collection[object] | None:
     return None
 
 
-def dump_json(what: str, value: Any, size_max: int) -> bytes:
+def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> bytes:
     """`value` as JSON. Raises InvalidInput, PayloadTooLarge.
 
-    what: the subject of the error messages. size_max: bytes.
+    what: the subject of the error messages. size_max: bytes. exact: see `check_json`.
     """
     from pydantic_core import to_json
 
     try:
-        check_json(value, exact=True)
+        check_json(value, exact=exact)
         body = to_json(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidInput(f"{what} cannot be sent as JSON: {first_line(error)}.") from error
@@ -405,7 +405,7 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
     Raises InvalidInput (invalid-agent) if it cannot be used.
     """
     if simple_schema(hint) is not None:
-        return ResultCodec(_dump_plain, lambda value: value)
+        return ResultCodec(dump_plain, lambda value: value)
     from pydantic import TypeAdapter
 
     try:
@@ -438,15 +438,16 @@ def _typed_result(adapter: Any) -> ResultCodec:
         try:
             return round_trip.dump(value)
         except ValidationError:
-            return _dump_plain(value)
+            return dump_plain(value)
 
     def load(value: Any) -> Any:
-        return read(_dump_plain(value))
+        return read(dump_plain(value))
 
     return ResultCodec(dump, load)
 
 
-def _dump_plain(value: Any) -> bytes:
+def dump_plain(value: Any) -> bytes:
+    """Write a value without a hint. Raises ValueChanged if it holds a secret."""
     if value is None:
         return b"null"
     from pydantic_core import to_json

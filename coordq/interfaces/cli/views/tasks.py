@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.views.events import STYLES, sentence
-from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields, failure_count
+from coordq.interfaces.cli.views.table import (
+    Cell,
+    Column,
+    Columns,
+    Fields,
+    failure_count,
+    print_block,
+    print_fields,
+)
 from coordq.interfaces.cli.views.text_format import (
     format_age,
     format_number,
@@ -17,11 +25,14 @@ from coordq.interfaces.cli.views.text_format import (
     format_time_of_day,
     json_text,
     one_line,
+    value_text,
 )
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
     from coordq.work.tasks.audit.calls import AuditFinding
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.steps import StepRecord
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
@@ -98,10 +109,35 @@ def task_fields(task: Task) -> Fields:
         "time limits": ", ".join(f"{what} {format_duration(ms)}" for what, ms in limits if ms),
         "headers": json_text(spec.headers) if spec.headers else "",
         "schedule": _schedule(spec),
+        "parent": spec.parent,
         "progress": progress_line(task.progress),
         "cancel": "requested" if task.cancel_requested else "",
     }
     return fields + [(name, text) for name, text in optional.items() if text]
+
+
+def print_approval(request: ApprovalRequest) -> None:
+    """Print a pending approval, with all of its proposal."""
+    fields = {
+        "task": f"{request.task_id} ({request.task_name})",
+        "approval": one_line(request.key),
+        "flow": request.flow_id,
+        "tenant": request.tenant,
+        "since": format_time(request.since_ms),
+        "deadline": format_time(request.deadline_ms) if request.deadline_ms else "",
+        "to approve": f"coordq approve {request.task_id} --request {request.id}",
+    }
+    print_fields((name, text) for name, text in fields.items() if text)
+    if request.proposal is not None:
+        print_block("proposal", value_text(request.proposal))
+
+
+def step_line(step: StepRecord) -> str:
+    """`search #2  1.5s  attempt 1  cost 300`."""
+    number = f" #{step.occurrence}" if step.occurrence > 1 else ""
+    took = format_duration(round(step.duration_ms))
+    cost = f"  cost {step.cost:,g}" if step.cost else ""
+    return f"{one_line(step.key)}{number}  {took}  attempt {step.attempt}{cost}"
 
 
 def _schedule(spec: TaskSpec) -> str:

@@ -25,10 +25,7 @@ def answer(
     step: str = "",
     *,
     approved: bool,
-    by: str,
-    note: str,
-    value: Any = None,
-    key: str = "",
+    **answer: Any,
 ) -> None:
     """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
 
@@ -41,11 +38,8 @@ def answer(
             _refuse_task_id(engine, task_id, step)
             raise
     try:
-        engine.run(
-            approvals_and_signals.resolve_approval(
-                task_id, approved=approved, by=by, note=note, value=value, key=key
-            )
-        )
+        call = approvals_and_signals.resolve_approval(task_id, approved=approved, **answer)
+        engine.run(call)
     except TaskNotFound:
         _refuse_flow_id(engine, task_id)
         raise

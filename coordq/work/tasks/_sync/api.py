@@ -22,7 +22,7 @@ from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
-from coordq.work.tasks._sync.operations import list_tasks, wait_for_room
+from coordq.work.tasks._sync import operations
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -47,6 +47,8 @@ from coordq.work.tasks.task_builder import (
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.claims._sync.api import ClaimedTask
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.steps import StepRecord
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -149,7 +151,7 @@ class TasksAPI(APIBase):
         A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
         """
         if self._shards > 1 or request.template.on_full != "reject":
-            return wait_for_room(self._engine, request)
+            return operations.wait_for_room(self._engine, request)
         return self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     def enqueue_many(
@@ -193,7 +195,7 @@ class TasksAPI(APIBase):
                 done = result
                 if not result.created:
                     if result.no_room:
-                        done = wait_for_room(self._engine, requests[at])
+                        done = operations.wait_for_room(self._engine, requests[at])
                     enqueue.check_duplicate(requests[at], done)
                 results[at] = done
         return [results[at] for at in range(len(requests))]
@@ -279,7 +281,18 @@ class TasksAPI(APIBase):
         have ended recently.
         """
         wanted = arguments.state(state)
-        return list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
+        return operations.list_tasks(
+            self._engine, state=wanted, queue=queue, name=name, limit=limit
+        )
+
+    def steps(self, task_id: str) -> builtins.list[StepRecord]:
+        """Returns the steps that a task has completed, in that order. Raises TaskNotFound."""
+        stored = operations.get_steps(self._engine, queries.check_task_id(task_id))
+        return [one.record(one.body) for one in stored]
+
+    def children(self, task_id: str) -> dict[str, str]:
+        """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
+        return operations.get_children(self._engine, queries.check_task_id(task_id))
 
     def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -431,6 +444,10 @@ class TasksAPI(APIBase):
 
     # -- approvals and signals -----------------------------------------------------------------
 
+    def approvals(self, task_id: str = "") -> builtins.list[ApprovalRequest]:
+        """Returns the approvals that tasks wait for, oldest first; or that of one task, if any."""
+        return operations.list_approvals(self._engine, task_id)
+
     def approve(
         self,
         task_id: str,
@@ -440,6 +457,7 @@ class TasksAPI(APIBase):
         note: str = "",
         value: Any = None,
         key: str = "",
+        request: str = "",
     ) -> None:
         """Approves what a task waits for, so that it goes on.
 
@@ -447,22 +465,32 @@ class TasksAPI(APIBase):
         value: what the task receives.
         key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
             Default: the one that it waits for now.
+        request: the `id` of the request from `approvals()` that the person has seen.
 
-        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
+        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval, or for
+        another one than `key` or `request` names.
         """
+        answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         features.load_operation("answer_approval")(
-            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
+            self._engine, task_id, step, approved=True, **answer
         )
 
     def reject(
-        self, task_id: str, step: str = "", *, by: str = "", note: str = "", key: str = ""
+        self,
+        task_id: str,
+        step: str = "",
+        *,
+        by: str = "",
+        note: str = "",
+        key: str = "",
+        request: str = "",
     ) -> None:
         """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
 
         Arguments and errors are those of `approve`.
         """
         features.load_operation("answer_approval")(
-            self._engine, task_id, step, approved=False, by=by, note=note, key=key
+            self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
         )
 
     def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:

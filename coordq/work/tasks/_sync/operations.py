@@ -14,8 +14,8 @@ from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, PAGE, Call, blocking
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks import arguments
+from coordq.work.tasks.calls import approvals_and_signals, queries, steps
 from coordq.work.tasks.calls import enqueue as enqueue_calls
-from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.shards._sync.api import enqueue_one
@@ -96,3 +96,36 @@ def list_tasks(
                 if page.scanned == 0:
                     break
     return found[:limit]
+
+
+def get_steps(engine: Engine, task_id: str) -> list[steps.StoredStep]:
+    """Reads all steps of a task. Raises TaskNotFound, UnrecognizedData."""
+    found: list[steps.StoredStep] = []
+    more = True
+    while more:
+        page, more = engine.run(steps.get_steps(task_id, len(found)))
+        found += page
+    return found
+
+
+def get_children(engine: Engine, task_id: str) -> dict[str, str]:
+    """Reads the ids of a task's children, sorted by their keys. Raises TaskNotFound."""
+    cursor, found = engine.run(steps.get_children(task_id, b"0"))
+    while cursor != b"0":
+        cursor, page = engine.run(steps.get_children(task_id, cursor))
+        found |= page
+    return {key: found[key] for key in sorted(found, key=lambda key: (len(key), key))}
+
+
+def list_approvals(engine: Engine, task_id: str) -> list[approvals_and_signals.ApprovalRequest]:
+    """Reads the pending approvals of one task, or of all for "", oldest first."""
+    only = task_id != "" and f"[{queries.check_task_id(task_id)}"
+    found = []
+    for shard in [shard_of(task_id)] if only else range(engine.shards):
+        first = only or "-"
+        while first != "(":
+            call = approvals_and_signals.list_approvals(shard, first, only or "+")
+            after, page = engine.run(call)
+            found += page
+            first = f"({after}"
+    return sorted(found, key=lambda one: one.since_ms)

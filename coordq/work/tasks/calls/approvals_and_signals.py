@@ -2,23 +2,84 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
 from coordq.base.ids import new_id, shard_of
+from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call
 from coordq.errors import Conflict, InvalidInput
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
+from coordq.work.tasks.spec import read_spec
 
 VALUE_MAX: Final = 64 * 1024
 """Bytes of JSON that an approval or signal may carry: each task that it wakes gets a copy."""
 NAME_MAX: Final = 100
 NOTE_MAX: Final = 1_000
 KEEP_MAX_S: Final = 30 * 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Approval:
+    """A person's consent, as `ctx.wait_approval` returns it."""
+
+    by: str = ""
+    note: str = ""
+    value: Any = None
+    """What they sent along, such as a corrected draft."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApprovalRequest(JSONFields):
+    """An approval that a task waits for."""
+
+    id: str
+    """Pass it to `approve` or `reject` as `request=`, to answer this request and no other."""
+    task_id: str
+    task_name: str
+    key: str
+    """Empty for a step of a flow."""
+    proposal: Any
+    """What is to be approved, as plain JSON."""
+    tenant: str
+    flow_id: str
+    since_ms: int
+    deadline_ms: int | None
+    """When the wait times out, in milliseconds since 1970; None: never."""
+
+
+def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[ApprovalRequest]]]:
+    """Read the id after which the next page begins, "" for none, and a page of requests.
+
+    first, last: bounds on the ids of tasks, as ZRANGEBYLEX takes them.
+    """
+
+    def read(reply: Any) -> tuple[str, list[ApprovalRequest]]:
+        found = []
+        for task, line, since_ms, until_ms, text in reply[1:]:
+            with suppress(*READ_ERRORS):  # the audit reports a damaged record
+                task_id, spec, wait = task.decode(), read_spec(line), parse_object(text)
+                request = ApprovalRequest(
+                    id=wait.get("request", task_id),
+                    task_id=task_id,
+                    task_name=spec.name,
+                    key=wait.get("key", ""),
+                    proposal=read_json(wait.get("proposal", "null").encode()),
+                    tenant=spec.tenant,
+                    flow_id=spec.flow,
+                    since_ms=since_ms,
+                    deadline_ms=until_ms or None,
+                )
+                found.append(request)
+        return reply[0].decode(errors="replace"), found
+
+    return Call("tasks/list_approvals", shard, (first, last), read)
 
 
 def resolve_approval(
@@ -29,6 +90,7 @@ def resolve_approval(
     note: str = "",
     value: Any = None,
     key: str = "",
+    request: str = "",
     nonce: str = "",
 ) -> Call[None]:
     """Approve or reject a task that waits for it: in its handler, or as a step of a flow.
@@ -36,6 +98,7 @@ def resolve_approval(
     by: who decides. note: what they say about it.
     value: JSON; the wait of the handler returns it, or the step succeeds with it.
     key: which approval of a handler is meant; "": the one that it waits for now.
+    request: the id of the ApprovalRequest that is meant; "": the present one.
     nonce: equal for repetitions of one call; "" for a new one.
 
     Raises TaskNotFound, InvalidInput, PayloadTooLarge. The reply raises TaskNotFound,
@@ -50,6 +113,7 @@ def resolve_approval(
         _text("note", note, NOTE_MAX),
         dump_value(value),
         nonce or new_id(),
+        _text("request", request, NAME_MAX),
     )
 
     def read(reply: Any) -> None:
@@ -57,9 +121,10 @@ def resolve_approval(
             case b"ok":
                 return
             case b"other":
+                meant = f"the request {request!r}" if request else repr(key)
                 raise Conflict(
                     f"Task {task_id} waits for the approval {reply[1].decode()!r} now, not for "
-                    f"{key!r}: read it again.",
+                    f"{meant}: read it again with `coordq task approvals`.",
                     id=task_id,
                     key=reply[1].decode(),
                 )

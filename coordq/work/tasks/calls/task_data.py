@@ -14,15 +14,14 @@ LINE_MAX: Final = 4096
 """Characters of one log line; the rest is cut off, and a note says so."""
 
 
-def checkpoint(claim_key: str, state: bytes) -> Call[bool]:
+def checkpoint(claim_key: str, state: bytes, *, forget_steps: bool = False) -> Call[bool]:
     """Save `state`, JSON of at most 1 MiB, for later runs.
 
     claim_key: `id|fence` of the claim. Each call replaces the checkpoint before it. The reply is
         False when the claim is lost.
     """
-    return Call(
-        "tasks/checkpoint", shard_of(claim_key), (claim_key, state), lambda reply: reply == 1
-    )
+    args = claim_key, state, "forget" if forget_steps else "keep"
+    return Call("tasks/checkpoint", shard_of(claim_key), args, lambda reply: reply == 1)
 
 
 def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes]]]:

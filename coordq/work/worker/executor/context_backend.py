@@ -1,4 +1,4 @@
-"""Executes in Redis what handlers ask of their context: checkpoints, new tasks, results of others.
+"""Executes in Redis what handlers ask of their context: steps, checkpoints, spawns and waits.
 
 All runs of a child share one backend, which uses the worker's engine on the event loop. Handlers in
 threads hand their calls over, and block.
@@ -20,7 +20,14 @@ from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
-from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
+from coordq.errors import (
+    CoordqError,
+    InvalidOption,
+    PayloadTooLarge,
+    RedisUnreachable,
+    StaleClaim,
+    TaskCancelled,
+)
 from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
@@ -28,12 +35,16 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
+from coordq.work.tasks.calls.steps import StoredStep, store_step
 from coordq.work.tasks.options import to_seconds
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
+from coordq.work.worker.executor.execution import SUSPENDED
 from coordq.work.worker.executor.input_loader import read_records
+from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import Edge, PlannedStep
@@ -45,6 +56,7 @@ SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
 BLOCKED_S: Final = 0.1
 """A thread that waits longer, as for room in a queue, lets another one start."""
+OUTAGE_PAUSE_S: Final = 0.5
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
 
@@ -53,10 +65,15 @@ class ContextBackend:
     """See `ContextBackendProtocol`. stop: called with a claim's member and the reason."""
 
     def __init__(
-        self, engine: Callable[[], AsyncEngine], *, stop: Callable[[str, str], Any]
+        self,
+        engine: Callable[[], AsyncEngine],
+        threads: ThreadPool,
+        *,
+        stop: Callable[[str, str], Any],
     ) -> None:
         self._get = engine
         self._stop = stop
+        self.run_in_thread = threads.call
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._pid = os.getpid()
@@ -69,10 +86,39 @@ class ContextBackend:
     def _task_builder(self) -> TaskBuilder:
         return TaskBuilder(self._engine.shards)
 
-    async def checkpoint(self, claim: Any, body: bytes, /) -> None:
+    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
         """Save a state. If the claim is lost, the run is stopped instead."""
-        if not await self._engine.run(task_data.checkpoint(claim.key, body)):
+        call = task_data.checkpoint(claim.key, body, forget_steps=forget_steps)
+        if not await self._engine.run(call):
             await self._lost(claim)
+
+    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
+        """The steps that earlier runs have stored."""
+        return await operations.get_steps(self._engine, claim.id)
+
+    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
+        """The result of a stored step, as JSON."""
+        return step.body
+
+    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
+        """Store a step, after an outage of Redis if need be. If the claim is lost, stop the run."""
+        if len(step.body) > PAYLOAD_MAX:
+            raise PayloadTooLarge(
+                f"Step {step.key!r} returned {len(step.body):,} bytes of JSON; {PAYLOAD_MAX:,} are "
+                "allowed. Store the data elsewhere and return where it is.",
+                size=len(step.body),
+            )
+        while True:
+            try:
+                if await self._engine.run(store_step(claim.key, step)):
+                    return
+                await self._lost(claim)
+            except RedisUnreachable:  # giving up would mean to pay for the step again
+                await asyncio.sleep(OUTAGE_PAUSE_S)
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Cancel what a suspended handler still awaits beside the caller."""
+        self._stop(claim.key, SUSPENDED)
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
@@ -109,13 +155,13 @@ class ContextBackend:
                     "key. Call ctx.wait_for first, and then spawn.",
                     option="unique",
                 )
-            order = order._replace(id=task_id)
+            order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
             call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
         task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(id=task_id)
+        order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
+SUSPENDED: Final = "suspended"
+"""The reason for stopping a handler when one of its parallel branches has to wait."""
+
 _log: Final = logging.getLogger("coordq.worker")
 
 
@@ -100,7 +103,7 @@ class Execution:
 
     def stop(self, reason: str) -> bool:
         """Stop the run. False if it is too late."""
-        if self.ended:
+        if self.ended or (reason == SUSPENDED and self.is_current):
             return False
         first = self.reason is None
         if first or reason == "lost":

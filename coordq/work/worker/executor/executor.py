@@ -127,7 +127,7 @@ class Executor:
         self._chance = chance
         self._threads = ThreadPool(threads) if isinstance(threads, int) else threads
         self._middleware = MiddlewareChain(self._threads, grace_s=grace_s)
-        self._context_backend = engine and ContextBackend(engine, stop=self.cancel)
+        self._context_backend = engine and ContextBackend(engine, self._threads, stop=self.cancel)
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
@@ -257,11 +257,19 @@ class Executor:
                 return await self._run_validated(run, arguments)
             return await self._run_with_middleware(run, arguments)
         if mode.wants_context:
-            value = await handler.fn(self._context(run), **arguments)
-        else:
-            value = await handler.fn(**arguments)
-        if run.reason is None and run.ctx is None:
-            return self._succeeded(run, value)
+            return await self._run_with_context(run, arguments)
+        value = await handler.fn(**arguments)
+        return self._succeeded(run, value) if run.reason is None else await self._stopped(run)
+
+    async def _run_with_context(
+        self, run: Execution, arguments: dict[str, Any]
+    ) -> TaskOutcome | None:
+        ctx = self._context(run)
+        try:
+            value = await run.handler.fn(ctx, **arguments)
+        except Exception:
+            await ctx.finish_steps()
+            raise
         return await self._returned(run, value)
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
@@ -374,8 +382,8 @@ class Executor:
                 return None
             case "shutdown":
                 return outcomes.released(run.claim)
-            case None if run.suspension is not None:
-                return await self._suspended(run, error)
+            case None | "suspended" if run.suspension is not None:
+                return await self._suspended(run, error or run.suspension)
             case None:
                 cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
                 outcome = self._judge(run, cause, "exception")

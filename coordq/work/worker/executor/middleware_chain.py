@@ -113,6 +113,7 @@ class MiddlewareChain:
         try:
             value = await self._call(run.handler, ctx, arguments)
         except Exception as error:
+            await ctx.finish_steps()
             if ctx.stop_reason is None:
                 raise
             raise ctx.stop_reason from error  # the handler caught it

@@ -14,7 +14,7 @@
 A stored error has a type, a message, a traceback and a `reason`. The part of a reason before the
 first colon is stable and meant for programs: exception, timeout, dependency, rejected, crashed,
 invalid-arguments, input-not-found, result-not-json, result-too-large, result-count, cancelled,
-deadline.
+deadline, and the code of any other error of coordq that a retry cannot repair.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from coordq.base.content_hash import digest
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, PayloadTooLarge, is_error
 from coordq.work.handlers.middleware import AttemptError
+from coordq.work.handlers.wait_state import REPLAYED
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
@@ -45,6 +47,15 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
 Chance = Callable[[], float]
+FINAL_CODES: Final = (
+    "ambiguous-key",
+    "blocking-wait",
+    "hop-limit-exceeded",
+    "inside-step",
+    "question-cycle",
+    "result-not-json",
+    "spawn-key-reused",
+)
 
 
 class Crashed(Exception):
@@ -81,6 +92,8 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
         "id": wait.id,
         "occurrence": wait.occurrence,
     }
+    if wait.kind == "approval":
+        body |= {"request": digest(claim.id, wait.id), "proposal": wait.proposal}
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
     limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
@@ -146,21 +159,16 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
 
 def _final_reason(error: BaseException) -> str:
     """The reason of an error that a retry cannot repair; "" for others."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_final_reason, error.exceptions)), "")
     if isinstance(error, BatchResultCountMismatch):
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
-    if isinstance(error, CoordqError) and is_error(
-        error,
-        "blocking-wait",
-        "hop-limit-exceeded",
-        "question-cycle",
-        "result-not-json",
-        "result-too-large",
-        "spawn-key-reused",
-    ):
-        return error.code
-    return ""
+    if not isinstance(error, CoordqError):
+        return ""
+    is_final = isinstance(error, PayloadTooLarge) or hasattr(error, REPLAYED)
+    return error.code if is_final or is_error(error, *FINAL_CODES) else ""
 
 
 def too_large(task: str, size: int, most: int) -> PayloadTooLarge:

@@ -3,8 +3,8 @@
 The result is saved as a checkpoint, a task `validate` is created for an agent of that role, and the
 run waits for it without holding a slot. When the task runs again its handler is not called: if the
 verdict is good, the saved result counts; if not, the attempt has failed, and the next one starts
-without a checkpoint. The id of the `validate` task follows from the result, so the same result is
-validated once, however often the run is interrupted.
+without checkpoint and steps. The id of the `validate` task follows from the result, so the same
+result is validated once, however often the run is interrupted.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     good, note = _verdict(await ctx.wait_for(task_id, key=key))
     if good:
         return
-    await ctx.checkpoint(None)  # the next attempt must not continue from a state that led here
+    await ctx.start_over()  # the next attempt must not continue from a state that led here
     raise CoordqError(
         f"The result of task {ctx.task_id} was rejected by an agent with the role {role!r} "
         f"({task_id}): {note or 'no reason was given'}.",

@@ -1,4 +1,4 @@
-"""`coordq approve`, `reject` and `signal`: continue tasks that wait for an answer."""
+"""`coordq approve`, `reject`, `signal` and `task approvals`: for tasks that wait for an answer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from coordq.interfaces.cli.notices import note_number_as_text
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.task_arguments import parse_value
-from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.cli.views.table import print_json, print_text
+from coordq.interfaces.cli.views.tasks import print_approval
 
 _answer_options = option_group(
     click.argument("task_id", metavar="ID"),
@@ -28,7 +29,27 @@ _answer_options = option_group(
     ),
     option("--note TEXT", "A comment for the handler.", default=""),
     option("--key NAME", "Only this approval; NAME#2 is the second of that name.", default=""),
+    option("--request ID", "Only the request that `coordq task approvals` showed.", default=""),
 )
+
+
+@click.command("approvals", cls=CLICommand)
+@click.argument("task_id", metavar="[ID]", default="")
+def approvals_command(cli: GlobalOptions, *, task_id: str) -> None:
+    """List the approvals that tasks wait for.
+
+    Each is shown with its proposal, its deadline and the command that approves exactly this
+    request. With ID, only that of this task.
+    """
+    requests = cli.client.tasks.approvals(task_id)
+    if cli.json:
+        print_json(requests)
+        return
+    for request in requests:
+        print_approval(request)
+        print_text("")
+    if not requests:
+        print_text("No task waits for an approval.", err=True)
 
 
 @click.command("approve", cls=CLICommand)

@@ -23,7 +23,7 @@ from coordq.interfaces.cli.views.table import (
     print_json_line,
     print_text,
 )
-from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, task_fields
+from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, step_line, task_fields
 from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
 
@@ -119,11 +119,18 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         show_job(cli, find_rq_job(cli.client, task_id, error))
         return
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
+    steps, children = cli.client.tasks.steps(task_id), cli.client.tasks.children(task_id)
     if cli.json:
-        print_json(task.to_json() | ({"why": reason} if reason else {}))
+        more = {"why": reason, "steps": steps, "children": children}
+        print_json(task.to_json() | {name: value for name, value in more.items() if value})
         return
     print_fields([*task_fields(task), *([("why", printable(reason))] if reason else [])])
     print_block("args", value_text(task.args or {}))
+    if steps:
+        print_block("steps", "\n".join(map(step_line, steps)))
+    if children:
+        lines = [f"{child}  {printable(key)}" for key, child in children.items()]
+        print_block("children", "\n".join(lines))
     if task.state == "succeeded":
         print_block("result", value_text(task.result))
     if task.error:

@@ -1,0 +1,239 @@
+"""Runs the steps of a handler: each function once, with its result stored for later runs."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import typing
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.errors import InvalidInput
+from coordq.work.handlers.identity import Occurrences, ambiguous_key
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.tasks import type_codec
+from coordq.work.tasks.calls.steps import StoredStep
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.durable_context import ContextBackendProtocol
+    from coordq.work.handlers.wait_state import Waits
+
+_AFTER_FAILURE: Final = "for different calls, one of which has failed"
+_current: Final[ContextVar[StepCall | None]] = ContextVar("coordq_step", default=None)
+
+
+@dataclass(slots=True, eq=False)
+class StepCall:
+    """One call of `ctx.step`."""
+
+    key: str
+    call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+    """The function and its arguments."""
+    parent: StepCall | None
+    """The step inside which it was called."""
+    name: str
+    """Its key, after the id of its parent if it has one."""
+    occurrence: int = 0
+    check: str = ""
+    """A digest of its arguments, if an earlier step with its key has failed. That step may succeed
+    in the next run and lead the handler elsewhere, so this result must not go to another call."""
+    cost: float = 0
+    began: float = 0
+    occurrences: Occurrences = field(default_factory=Occurrences)
+    """Of the steps and spawns inside it, which later runs skip together with it."""
+    published: dict[tuple[str, str], str] = field(default_factory=dict)
+    """Likewise of its messages, see `Waits.next_message`."""
+
+    @property
+    def id(self) -> str:
+        """What identifies it within its task."""
+        return f"{self.name}#{self.occurrence}"
+
+
+class Steps:
+    """The steps of one run. Its coroutines run on the worker's event loop."""
+
+    def __init__(self, claim: Any, backend: ContextBackendProtocol, waits: Waits) -> None:
+        self._claim = claim
+        self._backend = backend
+        self._waits = waits
+        self._stored: dict[str, StoredStep] | None = None
+        self._loading = asyncio.Lock()
+        self._running: set[StepCall] = set()
+        self._idle = asyncio.Event()
+        self._failed: dict[str, list[StepCall]] = {}
+        self._closed = False
+
+    @property
+    def current(self) -> StepCall | None:
+        """The step inside which the caller runs."""
+        step = _current.get()
+        return step if step in self._running else None
+
+    @property
+    def any_running(self) -> bool:
+        """Whether a step has begun and is not stored yet."""
+        return bool(self._running)
+
+    def identify(self, key: str, *call: Any) -> StepCall:
+        """Gives a call its identity. Repeating a call that has failed is a retry of that step."""
+        parent = self.current
+        step = StepCall(key, call, parent, f"{parent.id}/{key}" if parent else key)
+        failed = self._failed.get(step.name)
+        if retried := next((one for one in failed or () if _is_equal(one.call, call)), None):
+            self._failed[step.name].remove(retried)
+            step.occurrence, step.check = retried.occurrence, retried.check
+            return step
+        if failed:
+            if not any(call[1:]):  # a lambda, whose arguments cannot be compared
+                raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
+            step.check = value_digest(call[1:])
+        step.occurrence = self._waits.count(f"step {key}", "step", key, inside=parent)
+        return step
+
+    async def run(self, step: StepCall) -> Any:
+        """Returns the result of a step of an async handler."""
+        fn, args, kwargs = step.call
+        if (body := await self._begin(step)) is None:
+            try:
+                with _inside(step):
+                    if inspect.iscoroutinefunction(fn):
+                        value = fn(*args, **kwargs)
+                    else:
+                        value = await self._backend.run_in_thread(fn, *args, **kwargs)
+                    value = await value if inspect.isawaitable(value) else value
+                body = _dump(step, value)
+            finally:
+                await self._end(step, body)
+        return _load(step, body)
+
+    def run_blocking(self, step: StepCall) -> Any:
+        """Returns the result of a step of a sync handler."""
+        fn, args, kwargs = step.call
+        if (body := self._backend.run_blocking(self._begin(step))) is None:
+            try:
+                with _inside(step):
+                    value = fn(*args, **kwargs)
+                body = _dump(step, value)
+            finally:
+                self._backend.run_blocking(self._end(step, body))
+        return _load(step, body)
+
+    async def close(self) -> None:
+        """Lets no more steps begin, and waits until the running ones are stored or have failed."""
+        self._closed = True
+        while self._running:
+            self._idle.clear()
+            await self._idle.wait()
+
+    async def _begin(self, step: StepCall) -> bytes | None:
+        """Returns the stored result, or None if the step has to run now."""
+        async with self._loading:
+            if self._stored is None:
+                self._stored = {one.id: one for one in await self._backend.load_steps(self._claim)}
+        if stored := self._stored.get(step.id):
+            if stored.check and stored.check != value_digest(step.call[1:]):
+                raise ambiguous_key("step", step.key, _AFTER_FAILURE)
+            self._waits.completed(f"step {step.name}")
+            return await self._backend.step_result(self._claim, stored)
+        if self._closed and step.parent not in self._running:
+            await self.close()  # a TaskGroup would answer the exception by cancelling the others
+            raise self._waits.suspended_by or asyncio.CancelledError
+        self._running.add(step)
+        step.began = clock.monotonic()
+        return None
+
+    async def _end(self, step: StepCall, body: bytes | None) -> None:
+        """Stores a result. None: the step has failed."""
+        failed = self._failed.setdefault(step.name, [])
+        failed.append(step)
+        try:
+            if body is not None:
+                took_ms = round((clock.monotonic() - step.began) * 1000, 3)
+                facts = self._claim.attempt, took_ms, step.cost, step.check
+                stored = StoredStep(step.name, step.occurrence, *facts, body)
+                await self._backend.store_step(self._claim, stored)
+                failed.remove(step)
+                self._waits.completed(f"step {step.name}")
+                if step.parent and self._stored is not None:  # for a retry of the parent
+                    self._stored[step.id] = stored
+        finally:
+            self._running.discard(step)
+            self._idle.set()
+
+
+@contextmanager
+def _inside(step: StepCall) -> Iterator[None]:
+    token = _current.set(step)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a run in another context
+            _current.reset(token)
+
+
+def _is_equal(one: object, other: object) -> bool:
+    try:
+        return one == other
+    except Exception:  # noqa: BLE001 - arrays, for example, have no plain equality
+        return False
+
+
+def _dump(step: StepCall, value: Any) -> bytes:
+    """The result of a step as JSON. Raises InvalidInput (result-not-json)."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise _not_json(step, "it is a coroutine. A sync handler takes only sync functions")
+    try:
+        if codec := _codec_of(step.call[0]):
+            body = codec.dump(value)
+            codec.load(read_json(body))
+        else:
+            type_codec.check_json(value, exact=True)
+            body = type_codec.dump_plain(value)
+        type_codec.check_result(body)
+    except (TypeError, ValueError, RecursionError) as error:
+        advice = "Annotate the step's function with the type that it returns"
+        raise _not_json(step, f"{type_codec.first_line(error)}. {advice}") from error
+    return body
+
+
+def _load(step: StepCall, body: bytes) -> Any:
+    """The value that all runs get, including the first."""
+    codec = _codec_of(step.call[0])
+    try:
+        return codec.load(read_json(body)) if codec else read_json(body)
+    except ValueError as error:
+        advice = "If that type has changed, give the step a new key"
+        raise _not_json(step, f"it does not fit the function's return type. {advice}") from error
+
+
+def _not_json(step: StepCall, why: str) -> InvalidInput:
+    message = f"The result of step {step.key!r} cannot be stored and read back: {why}."
+    return InvalidInput(message, code="result-not-json", key=step.key)
+
+
+def _codec_of(fn: Any) -> type_codec.ResultCodec | None:
+    """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
+    while isinstance(fn, partial):
+        fn = fn.func
+    fn = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
+    try:
+        hint = fn.__annotations__["return"]
+        return _compile(hint, fn.__module__)
+    except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
+    """Only the return type is resolved, since those of parameters may be unknown at run time."""
+    holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
+    hint = typing.get_type_hints(holder, include_extras=True)["result"]
+    return None if type_codec.simple_schema(hint) else type_codec.compile_result("step", hint)

@@ -1,0 +1,106 @@
+"""Calls that store and read the steps of a task, and list its children."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.call import Call
+from coordq.errors import PayloadTooLarge, UnrecognizedData
+from coordq.work.tasks.model import task_not_found
+
+STEPS_MAX: Final = 10_000
+"""Of one task: each of its runs reads them all."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepRecord(JSONFields):
+    """A step that a task has completed."""
+
+    key: str
+    """That of a step inside another one is `<outer key>#<occurrence>/<key>`."""
+    occurrence: int
+    """Its number among the steps with this key, from 1."""
+    attempt: int
+    """The attempt of the task in which it ran."""
+    duration_ms: float
+    cost: float
+    """What it reported with `ctx.spend`."""
+    result: Any
+    """As plain JSON."""
+
+
+class StoredStep(NamedTuple):
+    """A step as Redis holds it: a line with a JSON list of the first fields, then the result."""
+
+    key: str
+    occurrence: int
+    attempt: int
+    duration_ms: float
+    cost: float
+    check: str
+    """A digest that the arguments of a later run must have; "" for any."""
+    body: bytes
+
+    @property
+    def id(self) -> str:
+        """What identifies it within its task."""
+        return f"{self.key}#{self.occurrence}"
+
+    def record(self, body: bytes) -> StepRecord:
+        """What users see of it. body: its result as JSON."""
+        return StepRecord(*self[:5], read_json(body))
+
+
+def store_step(claim_key: str, step: StoredStep) -> Call[bool]:
+    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge."""
+
+    def read(reply: Any) -> bool:
+        if reply < 0:
+            raise PayloadTooLarge(
+                f"Step {step.key!r} was not stored, since a task has at most {STEPS_MAX:,} steps. "
+                "Divide the work among tasks with ctx.spawn."
+            )
+        return bool(reply)
+
+    text = json.dumps(step[:-1]).encode() + b"\n" + step.body
+    args = claim_key, json.dumps(step.id), text, STEPS_MAX
+    return Call("tasks/store_step", shard_of(claim_key), args, read)
+
+
+def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
+    """Read a page of steps in the order of their completion, and whether there are more.
+
+    The reply raises TaskNotFound, UnrecognizedData.
+    """
+
+    def read(reply: Any) -> tuple[list[StoredStep], bool]:
+        if not reply:
+            raise task_not_found(task_id)
+        try:
+            lines = [text.split(b"\n", 1) for text in reply[1:]]
+            steps = [StoredStep._make([*read_json(facts), body]) for facts, body in lines]
+        except (*READ_ERRORS, AttributeError) as error:
+            raise UnrecognizedData(
+                f"The steps of task {task_id} were not written by coordq.", id=task_id
+            ) from error
+        return steps, reply[0] == 1
+
+    return Call("tasks/get_steps", shard_of(task_id), (task_id, skip), read)
+
+
+def get_children(task_id: str, cursor: bytes) -> Call[tuple[bytes, dict[str, str]]]:
+    """Read the next cursor, b"0" at both ends, and a page of the ids of children by their keys."""
+
+    def read(reply: Any) -> tuple[bytes, dict[str, str]]:
+        if not reply:
+            raise task_not_found(task_id)
+        texts = [text.decode(errors="replace") for text in reply[1]]
+        pairs = zip(texts[::2], texts[1::2], strict=True)
+        return reply[0], {field[2:]: value.rpartition(" ")[2] for field, value in pairs}
+
+    return Call("tasks/get_children", shard_of(task_id), (task_id, cursor), read)

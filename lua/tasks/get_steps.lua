@@ -1,0 +1,26 @@
+--[[
+tasks/get_steps: returns a page of the steps that a task has stored, in the order of their completion.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task
+ARGV[2]  skip      how many steps the earlier pages had
+
+Returns  {more, text, ...}  more: 1 when there is another page; text: as in tasks/store_step
+         {}                 there is no such task
+
+A page ends after 500 steps, or when it has 1 MiB.
+]]
+local STEPS_MAX, BYTES_MAX = 500, 1048576
+if redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[1]) == 0 then return {} end
+local key, skip = KEYS[1] .. 'steps:' .. ARGV[1], tonumber(ARGV[2])
+local reply, bytes = { 0 }, 0
+for number = skip + 1, math.floor(redis.call('HLEN', key) / 2) do
+  if number > skip + STEPS_MAX or bytes >= BYTES_MAX then
+    reply[1] = 1
+    break
+  end
+  local text = redis.call('HGET', key, number) or ''
+  reply[#reply + 1], bytes = text, bytes + #text
+end
+return reply

@@ -1,0 +1,35 @@
+--[[
+tasks/list_approvals: returns a page of the tasks that wait for an approval, in the order of their ids.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  first     a bound of ZRANGEBYLEX: "-", "[<id>", or "(<id>" to continue after it
+ARGV[2]  last      likewise: "+" or "[<id>"
+
+Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
+         after     the id after which the next page begins; "" on the last page
+         spec      the second line of its record
+         until_ms  when the wait times out; 0: never
+         wait      JSON, see lib/suspend; "" for a step of a flow
+
+ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 1 MiB.
+]]
+--- @include lib/record
+local TASKS_MAX, BYTES_MAX = 100, 1048576
+local reply, bytes = { '' }, 0
+for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], ARGV[2], 'LIMIT', 0, TASKS_MAX)) do
+  local task = load_record(id)
+  if task and task.state == 'p' then
+    local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    wait = type(wait) == 'string' and wait or ''
+    local until_ms = redis.call('ZSCORE', KEYS[1] .. 'due', 'z' .. id) or 0
+    local spec = task.queue .. ' ' .. task.name .. task.options
+    reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait }
+    bytes = bytes + #wait + #task.text
+  end
+  if at == TASKS_MAX or bytes >= BYTES_MAX then
+    reply[1] = id
+    break
+  end
+end
+return reply

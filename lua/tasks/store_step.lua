@@ -1,0 +1,32 @@
+--[[
+tasks/store_step: stores the result of one step of a running task.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  member    "id|fence": the claim; a step of any other is refused
+ARGV[2]  step      what identifies the step within its task
+ARGV[3]  text      a line of facts, and then the result; only clients read it
+ARGV[4]  most      how many steps a task may have
+
+Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 the task has `most` steps already
+
+HASH steps:<id> has two fields for each step: <n>, its text, where n counts from 1 in the order of completion, and
+k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see lib/retention.
+]]
+--- @include lib/record
+if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
+-- first, as Redis allows it at maxmemory: the work is paid for, and running tasks must be able to finish
+redis.call('PERSIST', KEYS[1] .. 'lease')
+local id = string.sub(ARGV[1], 1, 22)
+local key = KEYS[1] .. 'steps:' .. id
+if redis.call('HEXISTS', key, 'k:' .. ARGV[2]) == 1 then return 1 end
+local number = math.floor(redis.call('HLEN', key) / 2) + 1
+if number > tonumber(ARGV[4]) then return -1 end
+if number == 1 then
+  local task = load_record(id)
+  if not task then return 0 end
+  add_flag(task, 't')
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
+end
+redis.call('HSET', key, number, ARGV[3], 'k:' .. ARGV[2], number)
+return 1
