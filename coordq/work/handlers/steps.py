@@ -134,20 +134,29 @@ class Steps:
 
     async def _begin(self, step: StepCall) -> bytes | None:
         """Returns the stored result, or None if the step has to run now."""
-        async with self._loading:
-            if self._stored is None:
-                self._stored = {one.id: one for one in await self._backend.load_steps(self._claim)}
-        if stored := self._stored.get(step.id):
-            if stored.check and stored.check != value_digest(step.call[1:]):
-                raise ambiguous_key("step", step.key, _AFTER_FAILURE)
-            self._waits.completed(f"step {step.name}")
-            return await self._backend.step_result(self._claim, stored)
         if self._closed and step.parent not in self._running:
             await self.close()  # a TaskGroup would answer the exception by cancelling the others
             raise self._waits.suspended_by or asyncio.CancelledError
         self._running.add(step)
+        try:
+            body = await self._stored_result(step)
+        except BaseException:
+            await self._end(step, None)
+            raise
+        if body is not None:
+            self._waits.completed(f"step {step.name}")
+            self._leave(step)
         step.began = clock.monotonic()
-        return None
+        return body
+
+    async def _stored_result(self, step: StepCall) -> bytes | None:
+        async with self._loading:
+            if self._stored is None:
+                self._stored = {one.id: one for one in await self._backend.load_steps(self._claim)}
+        stored = self._stored.get(step.id)
+        if stored and stored.check and stored.check != value_digest(step.call[1:]):
+            raise ambiguous_key("step", step.key, _AFTER_FAILURE)
+        return await self._backend.step_result(self._claim, stored) if stored else None
 
     async def _end(self, step: StepCall, body: bytes | None) -> None:
         """Stores a result. None: the step has failed."""
@@ -164,8 +173,11 @@ class Steps:
                 if step.parent and self._stored is not None:  # for a retry of the parent
                     self._stored[step.id] = stored
         finally:
-            self._running.discard(step)
-            self._idle.set()
+            self._leave(step)
+
+    def _leave(self, step: StepCall) -> None:
+        self._running.discard(step)
+        self._idle.set()
 
 
 @contextmanager
