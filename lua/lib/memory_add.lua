@@ -38,6 +38,13 @@ if old_id ~= '' and not old then return { 'missing' } end
 if old and old.superseded_by ~= '' and old.superseded_by ~= id then return { 'superseded', old.superseded_by } end
 if ttl_ms < 0 then ttl_ms = math.max(0, old.expires_ms - now) end
 
+-- An entry that supersedes itself is changed in place. That counts as no add.
+if old_id == id then
+  if ARGV[7] ~= '-1' then state.importance = ARGV[7] end
+  if ARGV[8] ~= ',' then state.tags = '' end
+  state.count, state.expires_ms = state.count - 1, math.min(state.expires_ms, now)
+end
+
 local new = state and 0 or 1
 if not state then
   local created_us = math.max(now_us, memory.forgotten(id) + 1)
@@ -102,7 +109,7 @@ if kept then
   memory.update(kept_id, kept)
   memory.review(kept_id, kept)
 end
-if old and old.superseded_by == '' then
+if old and old.superseded_by == '' and old_id ~= id then
   if state.superseded_by ~= '' then memory.unmerge(id) end
   old.superseded_by, state.superseded_by = id, ''
   memory.update(old_id, old)

@@ -2,6 +2,7 @@
 memory/add: stores an entry, or counts it again if its digest is known in any tier; shard 0 only.
 
 A known entry keeps its text, gains the tags, and has the higher importance and the longer life. A cold one gets warm.
+If it supersedes itself, they are replaced instead; importance -1 and tags ',' then keep what it has.
 
 KEYS[1]  root        prefix of every key of the shard
 

@@ -1,5 +1,5 @@
 --[[
-memory/list_states: returns a page of the entries whose text is in Redis, for the choice of their tiers; shard 0 only.
+memory/list_states: returns a page of the entries whose text is in Redis, in the order of their ids; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 

@@ -2,7 +2,7 @@
 memory/read_changes: returns the ids of the entries that changed after a cursor; shard 0 only.
 
 A cursor names a change by its stream id, entry and time. If the stream does not have just that change, it was trimmed
-or lost in a failover, and the caller must compare all versions: see memory/list_versions.
+or lost in a failover, and the caller must compare all versions: see memory/list_states.
 
 It first removes expired entries, because those that they have superseded are current again.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from itertools import chain
@@ -89,11 +89,11 @@ def add(
     *,
     ttl: float | timedelta | None = None,
     supersedes: str = "",
-    keep_expiry: bool = False,
+    kept: Collection[str] = (),
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores a `new_entry`. keep_expiry: it expires with the entry that it supersedes, or never.
+    """Stores a `new_entry`. kept: which of "importance", "tags" and "ttl" `supersede` keeps.
 
     Raises Refused (memory-full), InvalidOption, NotFound (memory-entry-not-found), Conflict.
     """
@@ -106,12 +106,32 @@ def add(
         return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
 
     identity = (entry.id, encode_body(entry), entry.namespace, entry.scope, entry.type)
-    ttl_ms = -1 if keep_expiry else validation.ttl_ms(ttl, entry.type)
-    options = (entry.importance, ",".join(entry.tags), ttl_ms)
+    options = (
+        -1 if "importance" in kept else entry.importance,
+        "," if "tags" in kept else ",".join(entry.tags),
+        -1 if "ttl" in kept else validation.ttl_ms(ttl, entry.type),
+    )
     limits = (tier_max, bytes_max, validation.TAGS_MAX)
     return Call(
         "memory/add", SHARD, (new_id(), *identity, *options, supersedes, *limits), read_reply
     )
+
+
+def supersede(
+    old: MemoryEntry, new: MemoryEntry, ttl: float | timedelta | None, kept: Collection[str]
+) -> Call[AddedEntry]:
+    """Stores a new version, or changes the entry if both have one id. Raises like `add`."""
+    if new.id != old.id:
+        # An entry without an expiry that becomes `working` gets the default of that type.
+        keep = ttl is None and (old.expires_ms is not None or new.type == old.type)
+        kept = ["ttl"] if keep else []
+    elif new.content != old.content or (not old.expires_ms and validation.ttl_ms(ttl, "")):
+        raise validation.invalid_entry(
+            "content" if new.content != old.content else "ttl",
+            f"The entry {old.id} cannot supersede itself to change only case or white space, or to "
+            "get a ttl. Change its words, type, scope or data too; or forget it and add it again.",
+        )
+    return add(new, ttl=ttl, supersedes=old.id, kept=kept)
 
 
 def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | str]:
@@ -187,16 +207,6 @@ def read_changes(cursor: bytes) -> Call[tuple[str, bytes, list[str]]]:
         return reply[0].decode(), reply[1], [one.decode(errors="replace") for one in reply[2]]
 
     return Call("memory/read_changes", SHARD, (cursor,), read_reply)
-
-
-def list_versions(after: bytes) -> Call[list[tuple[bytes, int]]]:
-    """Returns the next ids of entries whose text is in Redis, with their versions."""
-    return Call(
-        "memory/list_versions",
-        SHARD,
-        (after,),
-        lambda rows: [(row[0], int(row[1][:18])) for row in rows],
-    )
 
 
 def expire() -> Call[int]:

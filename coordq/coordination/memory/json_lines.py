@@ -32,8 +32,9 @@ def read(lines: Iterable[str | bytes], namespace: str) -> list[tuple[str, Memory
 
     That is not the entry's id if the line was edited. Raises InvalidInput (invalid-memory-entry).
     """
-    if isinstance(lines, str | bytes):
-        raise invalid_entry("lines", "lines is one text: give an open file, or a list of lines.")
+    if isinstance(lines, str | bytes) or not hasattr(lines, "__iter__"):
+        message = f"lines is {type(lines).__name__}: give an open file, or a list of lines."
+        raise invalid_entry("lines", message)
     entries: dict[str, list[MemoryEntry]] = {}
     order = TopologicalSorter[str]()
     number = 1

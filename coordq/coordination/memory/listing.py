@@ -33,7 +33,7 @@ async def read_page(
         ids = sorted({*in_redis, *(row.id for row in rows)})[:wanted]
         for batch in chunks([by_id[one] for one in ids if one in by_id], calls.PAGE):
             valid = await engine.run(calls.use(batch, len(batch), count=False, superseded=True))
-            found += (entry for entry in valid if _matches(entry, where))
+            found += (entry for entry in valid if where.accepts(entry))
         if len(ids) < wanted:
             break
         after = ids[-1]
@@ -47,20 +47,10 @@ async def _read_from_redis(
     cursor = after.encode()
     while True:
         cursor, states = await engine.run(list_states(cursor))
-        ids = [entry.id for entry, _ in states if _matches(entry, where)]
+        ids = [entry.id for entry, _ in states if where.accepts(entry)]
         while ids and len(found) < wanted:
             amount, page = await engine.run(calls.read_page(ids))
             del ids[:amount]
             found.update((one.entry.id, one.entry) for one in page)
         if not cursor or len(found) >= wanted:
             return found
-
-
-def _matches(entry: MemoryEntry, where: RowFilter) -> bool:
-    return (
-        where.namespace in {None, entry.namespace}
-        and (not where.scopes or entry.scope in where.scopes)
-        and (not where.types or entry.type in where.types)
-        and (where.with_hidden or not entry.superseded_by)
-        and set(where.tags) <= set(entry.tags)
-    )

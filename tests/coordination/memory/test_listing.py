@@ -178,3 +178,10 @@ def test_a_later_export_brings_its_corrections(tiers: Tiers) -> None:
 
     assert memory.import_(later) == {"imported": 2, "known": 1, "expired": 0}
     assert list(tiers.found("lives")) == ["lives in Oslo"]
+
+
+@pytest.mark.parametrize("lines", [Path("memory.jsonl"), "memory.jsonl", None], ids=range(3))
+def test_an_import_needs_lines(tiers: Tiers, lines: Any) -> None:
+    """The message says what to pass instead of a path."""
+    with pytest.raises(errors.InvalidInput, match="give an open file"):
+        tiers.memory.import_(lines)

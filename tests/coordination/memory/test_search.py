@@ -12,8 +12,12 @@ from benchmarks.state import memory_quality
 from coordq import MemoryEntry
 from coordq.coordination.memory._sync.api import MemoryAPI
 from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
+from tests.coordination.memory.test_tiers import POSTGRES, Tiers
+from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
+from tests.coordination.memory.test_tiers import tiers as tiers  # noqa: PLC0414 - a fixture
 from tests.models import encoder
 from tests.raising import raises_code
+from tests.waiting import wait_until
 
 FILLER = " ".join(f"Line {n} of the report was read." for n in range(200))
 
@@ -199,3 +203,22 @@ def test_models_that_agree_on_the_fixed_texts_are_told_apart(memory: MemoryAPI) 
     topics.reverse()
     assert first.embed() == 2
     assert texts(first.search("kitten")) == ["cat"]
+
+
+@pytest.mark.parametrize("store", ["sqlite", POSTGRES], indirect=True)
+@pytest.mark.parametrize("warm", [0, 1000], ids=["cold", "warm"])
+def test_searches_renew_vectors_and_report_the_rest(
+    tiers: Tiers, warm: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """There are more entries than one search embeds, and no leader runs."""
+    for number in range(101):
+        tiers.memory.add(f"dog {number}")
+    tiers.memory.using(embedder=lambda given: [[1, 2, 3]] * len(given)).embed()
+    tiers.maintain(warm=warm)
+    memory = tiers.memory.using(embedder=animals)
+
+    assert memory.search("puppy")
+    assert "until embed() is called" in memory.stats().ranking
+    wait_until(lambda: len(memory.search("puppy", limit=200)) == 101, what="all vectors")
+    assert "embed()" not in memory.stats().ranking
+    assert caplog.text.count("until embed() is called") == 1

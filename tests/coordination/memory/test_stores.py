@@ -309,3 +309,24 @@ def test_an_older_postgres_schema_is_refused(postgres: PostgresServer, namespace
         for _ in range(2):
             with pytest.raises(InvalidSetting, match="earlier version of coordq"):
                 store.match("deploy", ALL, 5)
+
+
+def test_a_word_is_found_however_it_is_typed(store: Store) -> None:
+    """In both directions: the question or the entry may have the article or the special letter."""
+    pairs = [("مدرسة", "بالمدرسه"), ("التزام", "والالتزام"), ("کیک", "كيك"), ("۴۷۱۱", "4711")]
+    pairs += [("sicak", "sıcak"), ("Wroclaw", "Wrocław"), ("Tromso", "TROMSØ"), ("Dong", "Đồng")]  # noqa: RUF001 - Turkish
+    pairs += [("oeuvre", "Œuvre"), ("Fahrplan", "Fahr\xadplan")]
+    store.put(row(f"{n}{side}", pair[side]) for n, pair in enumerate(pairs) for side in (0, 1))
+
+    for n, pair in enumerate(pairs):
+        for question in pair:
+            assert sorted(ids(store.match(question, ALL, 5))) == [f"{n}0", f"{n}1"], question
+
+
+def test_a_stop_word_counts_where_it_is_a_name(store: Store) -> None:
+    """The first word of a sentence is capitalized anyway."""
+    store.put(row(text, text) for text in ("IT", "May", "Will", "US", "I"))
+    wanted = {"call IT support": "IT", "sales in may": "May", "ask Will first": "Will"}
+    wanted |= {"US taxes": "US", "Will it help us? It did, I think": ""}
+
+    assert {text: "".join(ids(store.match(text, ALL, 5))) for text in wanted} == wanted

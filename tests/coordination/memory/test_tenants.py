@@ -6,9 +6,14 @@ import pytest
 
 import coordq
 from coordq import Client
+from coordq.coordination.memory.work_history.api import PAGE
 from coordq.testing import InProcessWorker
+from tests.coordination.memory.test_tiers import Tiers, each_store
+from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
+from tests.coordination.memory.test_tiers import tiers as tiers  # noqa: PLC0414 - a fixture
 from tests.coordination.memory.work_history_support import claim, record_all, root
 from tests.coordination.memory.work_history_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
+from tests.raising import raises_code
 
 TENANTS = ("acme", "globex", None)
 
@@ -79,3 +84,34 @@ def test_a_tenant_exports_its_own_entries(client: Client) -> None:
     (line,) = client.memory.using(tenant="acme").export()
     assert "of acme" in line
     assert len(list(client.memory.export())) == 2
+
+
+def test_past_work_is_found_behind_the_tasks_of_others(client: Client) -> None:
+    """No leader has summarized it, and more than a page of tasks has failed since."""
+    ids = fail_for_each_tenant(client)
+    for _ in range(PAGE):
+        client.tasks.enqueue("ping", tenant="globex")
+        claim(client, "bob").fail("no answer", retry=False)
+
+    assert [one.id for one in client.memory.using(tenant="acme").past_work()] == [ids[0]]
+    globex = client.memory.using(tenant="globex")
+    assert [one.id for one in globex.past_work("card")] == [ids[1]]
+    assert len(globex.past_work(limit=1000)) == PAGE + 1
+    globex.forget_scope("tenant")
+    assert globex.past_work() == []
+
+
+@each_store
+def test_the_view_of_all_tenants_finds_their_entries(tiers: Tiers) -> None:
+    """In each tier. It does not see the notes of other agents, and cannot write to all tenants."""
+    memory = tiers.memory.using(tenant="*")
+    for scope in ("global", "tenant:acme", "agent:eve"):
+        memory.add("note", scope=scope)
+    tiers.maintain(warm=0)
+    memory.add("note", scope="tenant:globex")
+
+    for found in (memory.search("note"), memory.list().entries):
+        assert sorted(one.scope for one in found) == ["global", "tenant:acme", "tenant:globex"]
+    assert len(memory.search(scope="tenant")) == 2
+    with raises_code("invalid-option", match="needs a name"):
+        memory.forget_scope("tenant")

@@ -454,12 +454,13 @@ def test_the_leader_embeds_again_off_its_event_loop(
             term = LeadershipTerm(client.engine, name="leader", epoch=7)
             assert await janitor.run_once(term) == UNUSED_S
             await client.memory.add("authentication", importance=0)
-            await client.memory.using(embedder=lambda texts: [[1, 2]] * len(texts)).embed()
             await janitor.run_once(term)
-            assert await client.memory.search("authenticatoin") == []
+            await client.memory.search("anything")  # the leader learns the clients' embedder
+            await client.memory.using(embedder=lambda texts: [[1, 2]] * len(texts)).embed()
             sys.setprofile(lambda frame, *_: on_loop.add(Path(frame.f_code.co_filename).stem))
             try:
                 await janitor.run_once(term)
+                assert janitor.counts["embed"] == 1
                 found = await client.memory.search("authenticatoin")
             finally:
                 sys.setprofile(None)

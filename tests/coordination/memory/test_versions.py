@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -215,3 +216,55 @@ def test_forgetting_a_scope_says_when_rows_are_left(
     assert (tiers.found(scope="*"), len(tiers.rows())) == ({}, 2)
     tiers.memory.forget_scope("team:a")
     assert is_empty(tiers)
+
+
+@each_store
+def test_tags_and_importance_are_changed_in_place(tiers: Tiers) -> None:
+    """Unlike an add, that can remove a tag and lower the importance, also of a cold entry."""
+    memory = tiers.memory
+    old = memory.add("fact", importance=0.9, tags=["draft", "db"], data={"n": 1})
+    tiers.maintain(warm=0)
+
+    memory.supersede(old.id, tags=["db"])
+    new = memory.supersede(old.id, importance=0.2).entry
+
+    assert (new.id, new.tags, new.importance, new.count) == (old.id, ("db",), 0.2, 1)
+    assert tiers.found(tags="db") == {"fact": "warm"}
+    assert tiers.found(tags="draft") == tiers.found(min_importance=0.5) == {}
+    assert memory.supersede(old.id, tags=[]).entry.tags == ()
+
+
+def test_two_changes_in_place_both_count(tiers: Tiers) -> None:
+    """Both callers read the entry before either writes. Its row is not updated, as in an outage."""
+    other = tiers.memory.add("another fact", tags=["draft"]).entry
+    old = tiers.memory.add("fact", tags=["draft"]).entry
+    tiers.maintain(warm=0)
+
+    tiers.engine.run(calls.supersede(old, replace(old, tags=("final",)), None, ["importance"]))
+    tiers.engine.run(calls.supersede(old, replace(old, importance=0.1), None, ["tags"]))
+
+    assert [(one.id, one.importance) for one in tiers.memory.search(tags="final")] == [
+        (old.id, 0.1)
+    ]
+    assert [one.id for one in tiers.memory.search("fact", tags="draft", limit=1)] == [other.id]
+
+
+def test_a_time_to_live_is_changed_in_place(tiers: Tiers) -> None:
+    """A lasting entry may have a row in the store, which would outlive it, so it gets none."""
+    memory, old = tiers.memory, tiers.memory.add("note", ttl=9000).entry
+
+    assert memory.supersede(old.id, tags="a").entry.expires_ms == old.expires_ms
+    assert (memory.supersede(old.id, ttl=600).entry.expires_ms or math.inf) < (old.expires_ms or 0)
+    assert memory.supersede(old.id, ttl=math.inf).entry.tier == "warm"
+    with pytest.raises(errors.InvalidInput, match="get a ttl"):
+        memory.supersede(old.id, ttl=600)
+
+
+def test_forgetting_a_scope_does_not_publish_an_earlier_version(tiers: Tiers) -> None:
+    """The address was global by mistake. That version is erased too, and counted."""
+    memory = tiers.memory
+    memory.supersede(memory.add("5 Elm Street").id, scope="agent:eve")
+    memory.supersede(memory.add("a tip", scope="agent:eve").id, scope="global")
+
+    assert memory.forget_scope("agent:eve") == 3
+    assert [one.content for one in memory.list("*", superseded=True).entries] == ["a tip"]

@@ -34,12 +34,12 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.search._sync.steps import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
-from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
+from coordq.coordination.memory.stores.model import ALL_ROWS, ANY_TENANT, MemoryRow, RowFilter
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.tiers.retention import TierExplanation
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
-from coordq.coordination.memory.work_history._sync.api import WorkHistoryAPI
+from coordq.coordination.memory.work_history._sync.api import RECORDS_MAX, WorkHistoryAPI
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs
@@ -47,7 +47,6 @@ from coordq.engine.call import Call
 from coordq.engine.sync_concurrency import per_loop, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
-    InvalidInput,
     InvalidOption,
     NotFound,
     ReadOnly,
@@ -60,8 +59,6 @@ from coordq.fleet.routing.similarity.embedder import Embedding
 
 T = TypeVar("T")
 EXPORT_PAGE: Final = 500
-EMBED_S: Final = 0.25
-"""For so long a search embeds entries that have no vector yet."""
 
 
 class MemoryAPI(WorkHistoryAPI):
@@ -97,7 +94,7 @@ class MemoryAPI(WorkHistoryAPI):
         me, team: the calling agent, which is the author, and its team. Their scopes are searched
             together with "global".
         tenant: the tenant whose tasks `past_work` and `assignments` show, or "*" for all. By
-            default they show the tasks without a tenant. The tenant's scope is searched too.
+            default they show the tasks without a tenant. Searches cover these tenants too.
         embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a list
             of texts, or an object with `name`, `threshold` and `embed`.
         """
@@ -202,8 +199,8 @@ class MemoryAPI(WorkHistoryAPI):
     def forget_scope(self, scope: str, /) -> int:
         """Forgets all entries of a scope in this namespace, as `forget` does. Returns their number.
 
-        For "tenant:<name>" it also forgets that tenant's `past_work`. Entries that are added during
-        the call may stay.
+        That includes their earlier versions in other scopes. For "tenant:<name>" it also forgets
+        that tenant's `past_work`. Entries that are added during the call may stay.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
@@ -212,7 +209,7 @@ class MemoryAPI(WorkHistoryAPI):
         """
         scope = self._scope(scope)
         if scope.startswith("tenant:"):
-            for outcome in self._outcomes(scope.removeprefix("tenant:")):
+            for outcome in self._outcomes(scope.removeprefix("tenant:"), "", RECORDS_MAX):
                 self._engine.run(forget_summary(outcome.id, outcome.data["version"]))
         self._expire()
         return self._eraser.forget_scope(self._memory_namespace, scope)
@@ -238,6 +235,8 @@ class MemoryAPI(WorkHistoryAPI):
         The old entry stays hidden while the new one exists, even if it is added again, and `get`
         shows its `superseded_by`. When the new one expires, the old one is current again.
 
+        If only tags, importance or ttl differ, the id stays, and the entry is changed in place.
+
         Raises NotFound (memory-entry-not-found), and Conflict if another entry has superseded it.
         """
         old = self.get(entry_id)
@@ -251,16 +250,9 @@ class MemoryAPI(WorkHistoryAPI):
             data=old.data if data is None else data,
             author=self._agent or old.author,
         )
-        if entry.id == old.id:
-            raise InvalidInput(
-                f"The entry {old.id} cannot supersede itself. Change its type, scope or data, or "
-                "more of its content than case and white space; or forget it and add it again.",
-                code="invalid-memory-entry",
-                field="content",
-            )
-        # An entry without an expiry that becomes `working` gets the default of that type.
-        keep = ttl is None and (old.expires_ms is not None or entry.type == old.type)
-        added = self._store(calls.add(entry, ttl=ttl, supersedes=old.id, keep_expiry=keep))
+        given = {"importance": importance, "tags": tags, "ttl": ttl}
+        kept = [name for name, value in given.items() if value is None]
+        added = self._store(calls.supersede(old, entry, ttl, kept))
         self._mover.update_row(old.id)
         return added
 
@@ -303,27 +295,28 @@ class MemoryAPI(WorkHistoryAPI):
                 with suppress_errors("invalid-embedding"):
                     self._check_vectors()
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
-        may_embed = bool(search.vector)
+        may_embed = True
         while True:
             with self._index.get().current() as index:
-                unembedded = index.unembedded(embedder.name) if may_embed else []
-                if not unembedded:
+                unembedded = index.unembedded(embedder.name) if search.vector else []
+                if not (unembedded and may_embed):
                     run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
-            may_embed = False
-            if unembedded:  # outside the lock, so that other searches do not wait for the model
+            if unembedded and may_embed:  # outside the lock, so that other searches do not wait
+                may_embed = False
                 with suppress_errors(RedisFull, ReadOnly, "memory-full", "invalid-embedding"):
                     self._embed_rows(unembedded)
                 continue
-            if "cold" in search.tiers:
-                self._cold.collect(search)
+            is_behind = "cold" in search.tiers and self._cold.collect(search, embedder)
+            if search.vector:
+                embedder.report_backlog(is_behind=is_behind or bool(unembedded))
             if search.confirm(self._engine):
                 return search.found
 
     def embed(self) -> int:
         """Gives all entries a vector of this embedder. Returns how many had none.
 
-        `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
-        is found by its words only. So call this after many adds. Without an embedder it returns 0.
+        Call it after many adds, or a change of the embedder: a search embeds only some entries, and
+        logs that it finds the others by their words only. Without an embedder it returns 0.
 
         An entry that the embedder refuses is logged and counted, and is found by its words only.
 
@@ -338,6 +331,7 @@ class MemoryAPI(WorkHistoryAPI):
                 done |= ids
             while ids := self._cold.embed_some(self._embedder) - done:
                 done |= ids
+            self._embedder.report_backlog(is_behind=False)
         return len(done)
 
     def _check_vectors(self) -> None:
@@ -353,7 +347,7 @@ class MemoryAPI(WorkHistoryAPI):
         return self._embed_rows(rows) if rows else set()
 
     def _embed_rows(self, rows: Sequence[MemoryRow]) -> set[str]:
-        vectors = run_in_thread(lambda: self._embedder.embed_rows(rows, EMBED_S))
+        vectors = run_in_thread(partial(self._embedder.embed_rows, rows))
         self._with_room(calls.set_vectors(self._embedder.name, vectors))
         return set(vectors)
 
@@ -556,12 +550,12 @@ class MemoryAPI(WorkHistoryAPI):
 
     def _own_scopes(self) -> dict[str, str]:
         names = {"team": self._team, "agent": self._agent, "tenant": self._tenant}
-        return {kind: f"{kind}:{name}" for kind, name in names.items() if name and name != "*"}
+        return {kind: f"{kind}:{name}" for kind, name in names.items() if name}
 
     def _scope(self, scope: object) -> str:
         if scope not in ("agent", "team", "tenant"):
             return validation.check_scope(scope)
-        if scope not in self._own_scopes():
+        if self._own_scopes().get(str(scope)) in {None, ANY_TENANT}:
             raise InvalidOption(
                 f"scope={scope!r} needs a name: give '{scope}:<name>', or call "
                 f"using({'me' if scope == 'agent' else scope}=...).",
@@ -570,10 +564,12 @@ class MemoryAPI(WorkHistoryAPI):
         return self._own_scopes()[str(scope)]
 
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
-        scopes = one_or_many(scope) or (GLOBAL, *self._own_scopes())
+        own = self._own_scopes()
+        scopes = one_or_many(scope) or (GLOBAL, *own)
+        named = (own.get(str(one)) or self._scope(one) for one in scopes)
         return RowFilter(
             namespace=self._memory_namespace,
-            scopes=() if "*" in scopes else tuple(map(self._scope, scopes)),
+            scopes=() if "*" in scopes else tuple(named),
             tags=validation.check_tags(tags),
             types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
         )

@@ -3,13 +3,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
+from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.stores.model import RowFilter
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
+from coordq.coordination.memory.tiers.calls import without_text
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
@@ -20,11 +22,10 @@ from coordq.engine.replication import replicated
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     InvalidOption,
-    NotFound,
     NotReplicated,
     RedisAccessDenied,
     RedisFull,
-    is_error,
+    suppress_errors,
 )
 
 T = TypeVar("T")
@@ -59,11 +60,9 @@ class MemoryEraser:
         """Forgets the entries that Redis knows, and then the rows that are left in the store."""
         key = memory_keys.memory_known(keys.root(self._engine.namespace, calls.SHARD))
         states = scan_pairs(self._engine, calls.SHARD, "HSCAN", key)
-        owner = [namespace.encode(), scope.encode()]
-        ids = [one for one, state in states.items() if state.split(b" ")[9:11] == owner]
-        if ids:
-            self.forget_entries(ids)
         where, after = RowFilter(namespace=namespace, scopes=(scope,), with_hidden=True), ""
+        if ids := self._cold.blocking(_with_earlier_versions, states, where):
+            self.forget_entries(ids)
         while rows := self._cold.page(after, calls.PAGE, where):
             self.forget_entries([row.id for row in rows])
             ids, after = ids + [row.id for row in rows], rows[-1].id
@@ -94,12 +93,18 @@ class MemoryEraser:
         known = self._cold.states([entry_id.encode()])
         if not known or TASK_EVENT_TAG not in known[0].tags:
             return
-        try:
+        data: Mapping[str, object] = {}
+        with suppress_errors("memory-entry-not-found", *STORE_ERRORS):  # it works without the store
             data = (self._cold.get(entry_id)).data
-        except (NotFound, *STORE_ERRORS) as error:  # forgetting works without the store
-            if not is_error(error, "memory-entry-not-found", *STORE_ERRORS):
-                raise
-            return
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
             self._engine.run(forget_summary(task_id, version))
+
+
+def _with_earlier_versions(states: Mapping[str, bytes], where: RowFilter) -> list[str]:
+    pairs = ((entry_id.encode(), state) for entry_id, state in states.items())
+    entries = read_each("memory entry", without_text, pairs)
+    ids = {one.id for one in entries if where.accepts(one)}
+    while earlier := {one.id for one in entries if one.superseded_by in ids} - ids:
+        ids |= earlier
+    return list(ids)

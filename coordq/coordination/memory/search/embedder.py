@@ -37,6 +37,8 @@ THRESHOLD: Final = 0.18
 tuning questions. Routing needs more, because a wrong route costs more than a wrong result."""
 SAME_MODEL: Final = 0.95
 """The least cosine of two vectors that one model makes of one text, also on different machines."""
+EMBED_S: Final = 0.25
+"""For so long one call embeds rows."""
 BATCH: Final = 4
 LONG_TEXT: Final = 2000
 """Rows with more characters are embedded one by one, so that a deadline is not missed by much."""
@@ -80,6 +82,7 @@ class MemoryEmbedder:
         self.threshold = 0.0
         """The least similarity of a result; known after `load`."""
         self.enabled = choice != "none"
+        self._is_behind = False
         self.ranking = "words and meaning" if self.enabled else "words"
         """How results are ranked, for people."""
 
@@ -92,7 +95,7 @@ class MemoryEmbedder:
                 name, self.threshold = loaded.model, THRESHOLD
             probes = self._run(PROBES)
             self._dimensions, self.name = probes.shape[1], f"{name}#{_fingerprint(probes)}"
-            self.ranking = f"words and meaning ({self.name})"
+            self.report_backlog(is_behind=False)
 
     def try_load(self) -> bool:
         """Returns whether the embedder is loaded. An error is logged."""
@@ -136,15 +139,23 @@ class MemoryEmbedder:
         except CoordqError as error:
             self._report(error)
             return b""
-        self.ranking = f"words and meaning ({self.name})"
+        self.report_backlog(is_behind=self._is_behind)
         return vector if any(vector) else b""
 
-    def embed_rows(self, rows: Sequence[MemoryRow], seconds: float) -> dict[str, bytes]:
-        """Vectors by id for the first rows, as many as are begun within `seconds`; after `load`.
+    def report_backlog(self, *, is_behind: bool) -> None:
+        """Says in `ranking` whether entries lack a vector, and logs when that begins."""
+        note = "; some entries are found by their words only, until embed() is called" * is_behind
+        self.ranking = f"words and meaning ({self.name}){note}"
+        if is_behind and not self._is_behind:
+            _log.warning("memory is searched by %s", self.ranking)
+        self._is_behind = is_behind
+
+    def embed_rows(self, rows: Sequence[MemoryRow]) -> dict[str, bytes]:
+        """Vectors by id for the first rows, as many as are begun within EMBED_S; after `load`.
 
         Raises CoordqError (invalid-embedding) if the embedder fails whatever the text.
         """
-        deadline, vectors = lease_time() + seconds, dict[str, bytes]()
+        deadline, vectors = lease_time() + EMBED_S, dict[str, bytes]()
         has_long = any(len(row.text) > LONG_TEXT for row in rows)
         for batch in chunks(rows, 1 if has_long else BATCH):
             vectors |= self._embed_batch(batch)

@@ -93,7 +93,7 @@ class MemorySearch:
     async def confirm(self, engine: AsyncEngine) -> bool:
         """Adds the best candidates that are not forgotten, superseded or expired to `found`.
 
-        Returns whether the search is complete. If not, the next `collect` takes more candidates.
+        Returns whether the search is complete. If not, call `collect` again.
         """
         ranked = rank(self.text, self.by_words, self.by_meaning)
         ranked = [row for row in ranked if row.id not in self._checked]
@@ -108,7 +108,11 @@ class MemorySearch:
                 )
             except (RedisFull, ReadOnly):
                 valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
-            self.found += valid
+            self._checked.update(entry.id for entry in valid)
+            self.found += filter(self.where.accepts, valid)
+            if not all(map(self.where.accepts, valid)):  # a row had old tags or an old importance
+                self.by_words, self.by_meaning = [], []
+                return False
             if len(self.found) == self.limit:
                 return True
         if not self._has_more or self.limit + self._extra == CANDIDATES_MAX:

@@ -14,6 +14,7 @@ from coordq.coordination.memory.model import StoredEntry
 from coordq.coordination.memory.search.rows import to_row
 from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
+from coordq.coordination.memory.tiers.mover import entries_in_redis
 from coordq.coordination.memory.validation import TIERS
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import Lock, lock_scope
@@ -62,12 +63,8 @@ class WarmIndex:
 
     async def _outdated_ids(self) -> list[str]:
         held = {key: at for tier in self._versions.values() for key, at in tier.items()}
-        outdated, after = [], b""
-        while page := await self._engine.run(calls.list_versions(after)):
-            for after, version in page:
-                entry_id = after.decode(errors="replace")
-                if held.pop(entry_id, None) != version:
-                    outdated.append(entry_id)
+        found = [entry for entry, _ in await entries_in_redis(self._engine)]
+        outdated = [one.id for one in found if held.pop(one.id, None) != one.version]
         return [*held, *outdated]
 
     async def _read(self, ids: list[str]) -> None:

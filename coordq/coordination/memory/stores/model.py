@@ -7,12 +7,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from coordq.coordination.memory.model import MemoryEntry
+
 COLUMNS: Final = (
     "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
 )
 """The fields of a row before its vector, in their order, as both stores name them in SQL."""
 PASSAGES_MAX: Final = 32
 """The most vectors of one row."""
+ANY_TENANT: Final = "tenant:*"
+"""In the scopes of a filter, it stands for the scope of each tenant."""
 TOMBSTONE_US: Final = 30 * 86_400 * 1_000_000
 """How long a store refuses old versions of a forgotten row. Versions are times in microseconds."""
 
@@ -52,6 +56,23 @@ class RowFilter:
     min_agreement: float | None = None
     without_tags: tuple[str, ...] = ()
     with_hidden: bool = False
+
+    @property
+    def or_any_tenant(self) -> str:
+        """What follows the condition on scopes in SQL."""
+        return " OR substr(scope, 1, 7) = 'tenant:'" if ANY_TENANT in self.scopes else ""
+
+    def accepts(self, entry: MemoryEntry) -> bool:
+        """Whether the state of an entry passes. It ignores `min_agreement` and `without_tags`."""
+        scopes = {entry.scope, f"{entry.scope.partition(':')[0]}:*"}
+        return (
+            self.namespace in {None, entry.namespace}
+            and (not self.scopes or not scopes.isdisjoint(self.scopes))
+            and (not self.types or entry.type in self.types)
+            and (self.with_hidden or not entry.superseded_by)
+            and set(self.tags) <= set(entry.tags)
+            and entry.importance >= self.min_importance
+        )
 
 
 ALL_ROWS: Final = RowFilter(with_hidden=True)

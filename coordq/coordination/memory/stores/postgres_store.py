@@ -41,6 +41,7 @@ INDEXED_DIMENSIONS_MAX: Final = 4000
 _COUNTED_MAX: Final = 2000
 """Terms in more rows than this all have the lowest weight."""
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext(%s))"
+_USE_INDEXES: Final = "SET LOCAL enable_seqscan = off"
 _DEFAULTS: Final = {"connect_timeout": 3, "application_name": "coordq", "client_encoding": "utf8"}
 
 # Texts are bytea, because text cannot hold NUL. The built-in `english` would drop "not" and "down".
@@ -193,7 +194,9 @@ class PostgresStore:
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not
-        return self._run(lambda db: _rows(db, other, embedder, embedder, limit))
+        return self._run(
+            lambda db: db.query(_USE_INDEXES) or _rows(db, other, embedder, embedder, limit)
+        )
 
     def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
         self._run(lambda db: _set_vectors(db, embedder, vectors), writes=True)
@@ -353,7 +356,7 @@ def _match(
     db: _PostgresConnection, terms: list[str], where: RowFilter, limit: int
 ) -> list[tuple[MemoryRow, float]]:
     """Weighs terms by their inverse document frequency, which `ts_rank` ignores."""
-    db.query("SET LOCAL enable_seqscan = off")
+    db.query(_USE_INDEXES)
     condition, values = _condition(where)
     scores = db.query(_MATCH.replace("<condition>", condition), " ".join(terms), *values, limit)
     ids = [found[0] for found in scores]
@@ -401,7 +404,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("agreement >= %s", where.min_agreement),
         ("namespace = %s", where.namespace),
         ("type = ANY(%s)", list(where.types) or None),
-        ("scope = ANY(%s)", list(where.scopes) or None),
+        (f"(scope = ANY(%s){where.or_any_tenant})", list(where.scopes) or None),
         ("tags @> %s", list(where.tags) or None),
         ("NOT tags && %s", list(where.without_tags) or None),
     ]

@@ -67,7 +67,7 @@ REPLACE INTO words (rowid, terms) SELECT n, indexed_terms(tags, text)
 PRAGMA user_version = {version};
 COMMIT;
 """
-_VERSION: Final = 2
+_VERSION: Final = 3
 """Raise it when texts are split differently: the words of older files are then indexed again."""
 _WITHOUT_VECTOR: Final = f"SELECT n, {COLUMNS} FROM entries CROSS JOIN bodies USING (n) WHERE "
 _SELECT: Final = f"""
@@ -354,7 +354,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("agreement >= ?", where.min_agreement),
         ("namespace = ?", where.namespace),
         (f"type {_IN}", json.dumps(where.types) if where.types else None),
-        (f"scope {_IN}", json.dumps(where.scopes) if where.scopes else None),
+        (f"(scope {_IN}{where.or_any_tenant})", json.dumps(where.scopes) if where.scopes else None),
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
         *(("NOT instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.without_tags),
     ]

@@ -19,9 +19,23 @@ _TERM: Final = re.compile(rf"\S{{1,{TERM_MAX}}}")
 _ASCII_TERMS: Final = bytes(byte if chr(byte).isalnum() else 32 for byte in range(256)).lower()
 """For `bytes.translate`: lower case, and a space for all but letters and digits."""
 _ACCENTS: Final = re.compile(
-    r"[\u0300-\u036f\u0640\u064b-\u065f\u0670\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
+    r"[\xad\u0300-\u036f\u0640\u064b-\u065f\u0670\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
 )
-"""Accents, the optional vowel signs of Arabic and Hebrew, and variation selectors."""
+"""Soft hyphens, accents, the optional vowel signs of Arabic and Hebrew, and variation selectors."""
+_VARIANTS: Final = str.maketrans(
+    dict(zip("\u0131łøđðħŧæœþ", [*"iloddht", "ae", "oe", "th"], strict=True))
+    | dict.fromkeys("\u06cc\u0649\u06d2", "\u064a")  # yeh
+    | dict.fromkeys("\u0629\u06c1\u06d5", "\u0647")  # heh
+    | {"\u06a9": "\u0643", "\u0671": "\u0627"}  # kaf, alef
+    | {chr(zero + digit): str(digit) for zero in (0x660, 0x6F0) for digit in range(10)}
+)
+"""Latin, Arabic and Persian characters that people type for each other, and that NFKD leaves."""
+_ARTICLE: Final = re.compile(
+    r"(?<!\S)(?:(?:[\u0648\u0628\u0643\u0641]?\u0627\u0644|\u0644\u0644)(?=\S\S))+"
+)
+"""The Arabic al-, wal-, bal-, kal-, fal- and lil- (Larkey, Ballesteros and Connell, 2007)."""
+_NAME: Final = re.compile(r"\b(?:[A-Z]{2,}|[Mm]ay|(?<=[\w,] )(?!I\b)[A-Z][a-z]*)\b")
+"""An abbreviation, the month, or a capitalized word within a sentence: "US", "ask Will"."""
 _SYLLABLES: Final = r"\u3005-\u3007\u3400-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
 _SYLLABLE: Final = re.compile(f"[{_SYLLABLES}]")
 """A Chinese character or a Korean syllable, which may be a word on its own."""
@@ -38,9 +52,10 @@ def indexed_terms(row: MemoryRow) -> str:
 
 
 def query_terms(text: str) -> list[str]:
-    """The different terms of a question; stop words only if it has no others."""
+    """The different terms of a question; stop words only as names, or if it has no others."""
     terms = list(dict.fromkeys(split_terms(text)))
-    return [term for term in terms if term not in STOP_WORDS] or terms
+    ignored = STOP_WORDS.difference(map(str.lower, _NAME.findall(text)))
+    return [term for term in terms if term not in ignored] or terms
 
 
 def split_terms(text: str) -> list[str]:
@@ -51,14 +66,15 @@ def split_terms(text: str) -> list[str]:
     kinds = {one: unicodedata.category(one) for one in set(text)}
     gaps = {ord(one): " " for one, kind in kinds.items() if kind[0] not in "LMN"}
     gaps |= {ord(one): f" {one} " for one, kind in kinds.items() if kind == "So"}
-    return _TERM.findall(_UNSPACED.sub(_pairs, text.translate(gaps)))
+    return _TERM.findall(_UNSPACED.sub(_pairs, _ARTICLE.sub("", text.translate(gaps))))
 
 
 def fold(text: str) -> str:
-    """A text without differences in case, width and accents."""
-    if not text.isascii():
-        text = unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text)))
-    return text.casefold()
+    """A text without differences in case, width, accents and variants of letters."""
+    if text.isascii():
+        return text.lower()
+    text = unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text)))
+    return text.casefold().translate(_VARIANTS)
 
 
 def _pairs(found: re.Match[str]) -> str:

@@ -59,10 +59,10 @@ class TierMover:
 
     async def maintain(self) -> None:
         """One round of the leader."""
-        sized = await _entries_in_redis(self._engine)
+        sized = await entries_in_redis(self._engine)
         with suppress(RedisFull):  # moving makes room
             if await self._merge([entry for entry, _ in sized]):
-                sized = await _entries_in_redis(self._engine)
+                sized = await entries_in_redis(self._engine)
             sized = await self._review(sized)
         await self._demote(sized)
 
@@ -85,7 +85,7 @@ class TierMover:
         try:
             if await command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS):
                 before = self.counts["archive"]
-                await self._demote(await _entries_in_redis(self._engine))
+                await self._demote(await entries_in_redis(self._engine))
                 if self.counts["archive"] > before:
                     await command("DEL", key)
         except CoordqError as error:
@@ -135,7 +135,7 @@ class TierMover:
             await self._archive(store, identity, [*leaving, *still_here])
             return
         if await self._move(identity, "archive", leaving):
-            sized = await _entries_in_redis(self._engine)
+            sized = await entries_in_redis(self._engine)
         kept = [one for one in sized if one[0].tier == "cold"]
         weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
         if dropped := await self._move(identity, "drop", weakest):
@@ -225,7 +225,7 @@ class TierMover:
                         tier_calls.promote(cold.epoch, one)
                     )
             await self._move(status.identity, "review", entries)
-        return await _entries_in_redis(self._engine) if ids else sized
+        return await entries_in_redis(self._engine) if ids else sized
 
     async def _with_texts(
         self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
@@ -262,7 +262,8 @@ class TierMover:
         return len(oldest) < len(entries)
 
 
-async def _entries_in_redis(engine: AsyncEngine) -> Sized:
+async def entries_in_redis(engine: AsyncEngine) -> Sized:
+    """Returns the states and sizes of all entries whose text is in Redis."""
     sized: Sized = []
     after = None
     while after != b"":

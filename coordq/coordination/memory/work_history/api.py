@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import timedelta
+from itertools import product
 from typing import TYPE_CHECKING, Final, cast
 
 from coordq.base import features
@@ -18,6 +19,7 @@ from coordq.base.number_validation import whole
 from coordq.coordination.memory import calls, validation
 from coordq.coordination.memory.model import AddedEntry, MemoryEntry
 from coordq.coordination.memory.search.steps import MemorySearch
+from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.work_history import recorder_settings, task_summaries
 from coordq.coordination.memory.work_history.model import (
     FLEET_EVENT_TAG,
@@ -29,9 +31,9 @@ from coordq.coordination.memory.work_history.model import (
     snapshot_tag,
 )
 from coordq.coordination.memory.work_history.task_entries import (
-    describe,
-    ended_entry,
     merge_past_work,
+    record_entry,
+    shared_terms,
     storable,
 )
 from coordq.engine import keys
@@ -55,8 +57,9 @@ if TYPE_CHECKING:
 _SOLUTIONS_MAX: Final = 50
 RUNNING_MAX: Final = 10_000
 """How many running tasks are read to find those of one agent."""
-ENDED_MAX: Final = 200
-"""How many of the tasks that ended last are read, for each shard and state."""
+RECORDS_MAX: Final = 10_000
+"""How many of the tasks that ended last are read at most, for each shard and state."""
+PAGE: Final = 200
 
 _log = logging.getLogger("coordq")
 
@@ -128,7 +131,7 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
     async def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
         """Returns what happened to tasks: the best match of `text` first, then the latest.
 
-        These are the events that rules have kept; each shard's last 200 succeeded and 200 failed
+        It searches the events that rules have kept; each shard's last 10,000 succeeded and failed
         tasks while their records exist; and the last success and failure of each agent at each task
         name, which the leader keeps like `track_records`. The last two have the task's id.
         `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
@@ -137,28 +140,33 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         """
         scope = self._tenant and ("*" if self._tenant == "*" else "tenant")
         kept = await self._memory.search(text, "episodic", [TASK_EVENT_TAG], 0, scope, limit)
-        return merge_past_work(text, kept, await self._outcomes(self._tenant))[:limit]
+        ended = await self._outcomes(self._tenant, text, max(limit, PAGE))
+        return merge_past_work(text, ended + kept)[:limit]
 
-    async def _outcomes(self, tenant: str | None) -> list[MemoryEntry]:
-        """Returns the part of a tenant's past work that is not stored as entries."""
-        ended = await task_summaries.without_forgotten(self._engine, await self._ended_tasks())
-        found = await task_summaries.read_summaries(self._engine) + ended
+    async def _outcomes(self, tenant: str | None, text: str, enough: int) -> list[MemoryEntry]:
+        """Returns the part of a tenant's past work that has a word of a text, and is not stored.
+
+        enough: after so many matches, no older records of a shard and state are read.
+        """
         scope = f"tenant:{tenant}" if tenant else validation.GLOBAL
-        return [one for one in found if tenant == "*" or one.scope == scope]
+        terms = frozenset(query_terms(text))
 
-    async def _ended_tasks(self) -> list[MemoryEntry]:
-        """Describes the latest ended tasks whose records exist, like the entries of rules."""
+        def matching(entries: Iterable[MemoryEntry]) -> list[MemoryEntry]:
+            own = (one for one in entries if tenant == "*" or one.scope == scope)
+            return [one for one in own if shared_terms(terms, one)]
+
         await update_directory(self._engine, self._directory)
-        resolver, found = AgentResolver(self._directory), []
-        for shard in range(self._shards):
-            for state in (TaskState.SUCCEEDED, TaskState.FAILED):
-                page = await self._engine.run(queries.list_tasks(shard, state, limit=ENDED_MAX))
-                for task in page.tasks:
-                    agent = resolver.agent_of(task.worker or "", task.name)
-                    more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
-                    text = describe(task.name, state.value, task, payloads=True)
-                    more["tenant"] = task.spec.tenant
-                    found.append(ended_entry(task.id, task.name, state.value, agent, text, **more))
+        agent_of = AgentResolver(self._directory).agent_of
+        found = matching(await task_summaries.read_summaries(self._engine))
+        for shard, state in product(range(self._shards), (TaskState.SUCCEEDED, TaskState.FAILED)):
+            wanted = len(found) + enough
+            for offset in range(0, RECORDS_MAX, PAGE):
+                call = queries.list_tasks(shard, state, offset=offset, limit=PAGE)
+                page = await self._engine.run(call)
+                ended = (record_entry(t, agent_of(t.worker or "", t.name)) for t in page.tasks)
+                found += await task_summaries.without_forgotten(self._engine, matching(ended))
+                if page.scanned < PAGE or len(found) >= wanted:
+                    break
         return found
 
     async def track_records(self) -> list[TrackRecord]:

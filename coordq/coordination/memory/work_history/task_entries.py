@@ -7,10 +7,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.ids import created_ms
-from coordq.base.tokenizer import STOP_WORDS
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.records import trace_fields
-from coordq.coordination.memory.stores.terms import split_terms
+from coordq.coordination.memory.stores.terms import query_terms, split_terms
 from coordq.coordination.memory.work_history.model import (
     EVENT_WORDING,
     FLEET_EVENT_TAG,
@@ -65,6 +64,15 @@ def ended_entry(
         author=agent or None,
         tier="cold",
         created_us=more["at_ms"] * 1000,
+    )
+
+
+def record_entry(task: Task, agent: str) -> MemoryEntry:
+    """Returns the unstored entry for the record of a task that has ended."""
+    more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
+    text = describe(task.name, task.state.value, task, payloads=True)
+    return ended_entry(
+        task.id, task.name, task.state.value, agent, text, tenant=task.spec.tenant, **more
     )
 
 
@@ -131,17 +139,17 @@ def _entry(
     )
 
 
-def merge_past_work(
-    text: str, kept: list[MemoryEntry], ended: list[MemoryEntry]
-) -> list[MemoryEntry]:
-    """Returns each event once: those with more words of `text` first, then the latest."""
-    wanted = set(split_terms(text)) - STOP_WORDS
+def shared_terms(terms: frozenset[str], entry: MemoryEntry) -> int:
+    """Returns how many terms of a question an entry has; 1 for a question without any."""
+    text = f"{entry.content} {entry.author or ''}"
+    return len(terms.intersection(split_terms(text))) if terms else 1
 
-    def shared(entry: MemoryEntry) -> int:
-        return len(wanted.intersection(split_terms(f"{entry.content} {entry.author or ''}")))
 
+def merge_past_work(text: str, entries: list[MemoryEntry]) -> list[MemoryEntry]:
+    """Returns the last entry of each event: those with more words of `text`, then the latest."""
+    terms = frozenset(query_terms(text))
     by_event = {
         f"{one.data.get('task_id', one.id)} {one.data.get('version')} {one.data.get('event')}": one
-        for one in (*(entry for entry in ended if not wanted or shared(entry)), *kept)
+        for one in entries
     }
-    return sorted(by_event.values(), key=lambda entry: (-shared(entry), -entry.created_us))
+    return sorted(by_event.values(), key=lambda one: (-shared_terms(terms, one), -one.created_us))

@@ -25,13 +25,18 @@ from coordq.engine import keys
 from coordq.engine.call import Argument
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.errors import ColdStoreUnreachable, InvalidSetting, Refused, WrongColdStore
+from coordq.errors import (
+    ColdStoreUnreachable,
+    InvalidSetting,
+    Refused,
+    WrongColdStore,
+    suppress_errors,
+)
 
 T = TypeVar("T")
 STORE_ERRORS: Final = (ColdStoreUnreachable, WrongColdStore, InvalidSetting)
 TOMBSTONE_MS: Final = 600_000
 """How long Redis keeps a tombstone at least; and in any case until the store has it."""
-EMBED_S: Final = 1.0
 _log = logging.getLogger("coordq")
 
 
@@ -95,16 +100,16 @@ class ColdTier:
             ):
                 return store, identity
 
-    def collect(self, search: MemorySearch) -> None:
-        """Adds the store's candidates to a search.
+    def collect(self, search: MemorySearch, embedder: MemoryEmbedder) -> bool:
+        """Adds the store's candidates to a search. Returns whether some rows still lack a vector.
 
         Call it after reading the warm index: then an entry that moves is in at least one of them.
         """
         try:
             store, _ = self.open()
             if store is None:
-                return
-            self.blocking(search.collect, {"cold": store})
+                return False
+            is_behind = self.blocking(_collect, store, search, embedder)
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
             raise type(error)(f"{error} {advice}", code=error.code, **error.facts) from None
@@ -112,6 +117,7 @@ class ColdTier:
             with suppress(Refused):
                 self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)
                 self._announced_embedder = search.embedder
+        return is_behind
 
     def get(self, entry_id: str) -> MemoryEntry:
         """Returns an entry of any tier. Raises NotFound (memory-entry-not-found)."""
@@ -176,7 +182,7 @@ class ColdTier:
         )
 
     def embed_some(self, embedder: MemoryEmbedder) -> set[str]:
-        """Embeds rows that have no vector of a loaded embedder for a second; returns their ids."""
+        """Embeds some rows that have no vector of a loaded embedder, and returns their ids."""
         store, _ = self.open()
         return set() if store is None else self.blocking(_embed, store, embedder)
 
@@ -210,8 +216,18 @@ class ColdTier:
             self._chosen.store.close()
 
 
+def _collect(store: MemoryStoreProtocol, search: MemorySearch, embedder: MemoryEmbedder) -> bool:
+    is_behind = bool(search.vector and store.unembedded(embedder.name, 1))
+    if is_behind:
+        with suppress_errors(ColdStoreUnreachable, "invalid-embedding"):  # it may be read-only
+            _embed(store, embedder)
+            is_behind = bool(store.unembedded(embedder.name, 1))
+    search.collect({"cold": store})
+    return is_behind
+
+
 def _embed(store: MemoryStoreProtocol, embedder: MemoryEmbedder) -> set[str]:
-    vectors = embedder.embed_rows(store.unembedded(embedder.name, BATCH), EMBED_S)
+    vectors = embedder.embed_rows(store.unembedded(embedder.name, BATCH))
     if vectors:
         store.set_vectors(embedder.name, vectors)
     return set(vectors)

@@ -56,10 +56,10 @@ class TierMover:
 
     def maintain(self) -> None:
         """One round of the leader."""
-        sized = _entries_in_redis(self._engine)
+        sized = entries_in_redis(self._engine)
         with suppress(RedisFull):  # moving makes room
             if self._merge([entry for entry, _ in sized]):
-                sized = _entries_in_redis(self._engine)
+                sized = entries_in_redis(self._engine)
             sized = self._review(sized)
         self._demote(sized)
 
@@ -82,7 +82,7 @@ class TierMover:
         try:
             if command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS):
                 before = self.counts["archive"]
-                self._demote(_entries_in_redis(self._engine))
+                self._demote(entries_in_redis(self._engine))
                 if self.counts["archive"] > before:
                     command("DEL", key)
         except CoordqError as error:
@@ -132,7 +132,7 @@ class TierMover:
             self._archive(store, identity, [*leaving, *still_here])
             return
         if self._move(identity, "archive", leaving):
-            sized = _entries_in_redis(self._engine)
+            sized = entries_in_redis(self._engine)
         kept = [one for one in sized if one[0].tier == "cold"]
         weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
         if dropped := self._move(identity, "drop", weakest):
@@ -218,7 +218,7 @@ class TierMover:
                 if one.entry.id not in staying:
                     self.counts["promote"] += self._engine.run(tier_calls.promote(cold.epoch, one))
             self._move(status.identity, "review", entries)
-        return _entries_in_redis(self._engine) if ids else sized
+        return entries_in_redis(self._engine) if ids else sized
 
     def _with_texts(
         self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
@@ -255,7 +255,8 @@ class TierMover:
         return len(oldest) < len(entries)
 
 
-def _entries_in_redis(engine: Engine) -> Sized:
+def entries_in_redis(engine: Engine) -> Sized:
+    """Returns the states and sizes of all entries whose text is in Redis."""
     sized: Sized = []
     after = None
     while after != b"":
