@@ -40,12 +40,12 @@ def read(lines: Iterable[str | bytes], namespace: str) -> list[tuple[str, Memory
     number = 1
     try:
         for line in lines:  # a file may raise here too
-            if line.strip():
+            if not isinstance(line, str | bytes) or line.strip():
                 name, entry = _read_line(line, namespace)
                 entries.setdefault(name, []).append(entry)
                 order.add(name, entry.superseded_by or "")
             number += 1
-    except (ValueError, AttributeError, CoordqError) as error:
+    except (ValueError, CoordqError) as error:
         message = f"Line {number} is not an entry, so nothing was imported: {error}"
         raise invalid_entry("lines", message) from None
     try:
@@ -55,10 +55,10 @@ def read(lines: Iterable[str | bytes], namespace: str) -> list[tuple[str, Memory
         raise invalid_entry("lines", f"{message} Correct its superseded_by.") from None
 
 
-def _read_line(line: str | bytes, namespace: str) -> tuple[str, MemoryEntry]:
-    parsed = read_json(line)
+def _read_line(line: object, namespace: str) -> tuple[str, MemoryEntry]:
+    parsed = read_json(line) if isinstance(line, str | bytes) else None
     if not isinstance(parsed, dict):
-        raise ValueError("give a JSON object.")  # noqa: TRY004 - like other malformed JSON
+        raise ValueError("give a JSON object as text.")  # noqa: TRY004 - like other malformed JSON
     fields: dict[str, Any] = {"content": "", "namespace": namespace}
     fields |= {name: value for name, value in parsed.items() if value is not None}
     if unknown := sorted(fields.keys() - {*_FIELDS, "tier", "version"}):

@@ -315,7 +315,7 @@ def test_a_word_is_found_however_it_is_typed(store: Store) -> None:
     """In both directions: the question or the entry may have the article or the special letter."""
     pairs = [("مدرسة", "بالمدرسه"), ("التزام", "والالتزام"), ("کیک", "كيك"), ("۴۷۱۱", "4711")]
     pairs += [("sicak", "sıcak"), ("Wroclaw", "Wrocław"), ("Tromso", "TROMSØ"), ("Dong", "Đồng")]  # noqa: RUF001 - Turkish
-    pairs += [("oeuvre", "Œuvre"), ("Fahrplan", "Fahr\xadplan")]
+    pairs += [("oeuvre", "Œuvre"), ("Fahrplan", "Fahr\xadplan"), ("क्षमा", "क्\u200dषमा")]
     store.put(row(f"{n}{side}", pair[side]) for n, pair in enumerate(pairs) for side in (0, 1))
 
     for n, pair in enumerate(pairs):

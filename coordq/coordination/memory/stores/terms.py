@@ -19,9 +19,9 @@ _TERM: Final = re.compile(rf"\S{{1,{TERM_MAX}}}")
 _ASCII_TERMS: Final = bytes(byte if chr(byte).isalnum() else 32 for byte in range(256)).lower()
 """For `bytes.translate`: lower case, and a space for all but letters and digits."""
 _ACCENTS: Final = re.compile(
-    r"[\xad\u0300-\u036f\u0640\u064b-\u065f\u0670\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
+    r"[\xad\u0300-\u036f\u0640\u064b-\u065f\u0670\u200d\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
 )
-"""Soft hyphens, accents, the optional vowel signs of Arabic and Hebrew, and variation selectors."""
+"""Accents, the optional vowel signs of Arabic and Hebrew, and invisible signs within a word."""
 _VARIANTS: Final = str.maketrans(
     dict(zip("\u0131łøđðħŧæœþ", [*"iloddht", "ae", "oe", "th"], strict=True))
     | dict.fromkeys("\u06cc\u0649\u06d2", "\u064a")  # yeh
