@@ -196,7 +196,7 @@ def _call_error(text: str, script: str) -> Exception:
             f"A key that {script} needs holds something coordq did not write: {text.rstrip('.')}. "
             "Use another namespace, or move that key away."
         )
-    if text.startswith("NOPERM"):
+    if text.startswith("NOPERM") or "ACL failure in script" in text or "user executing" in text:
         return _not_allowed(text.removeprefix("NOPERM "), script)
     return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 

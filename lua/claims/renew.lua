@@ -6,12 +6,14 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  member    "id|fence": the claim
 ARGV[2]  lease_ms  from now on
 ARGV[3]  with_args 1: the record has its arguments | 0: it has {} instead
+ARGV[4]  me        the agent that must hold it; "" for any
 
 Returns  {verdict, record, worker, ran_ms, outcome}
          verdict   held | cancelled, deadline, timeout: held, but the run must stop |
                    ended: this claim has stored an outcome, nothing was changed
          outcome   when ended: the record's result or last error; else ""
          {"stale"} the claim is no longer held, or a worker holds it: nothing was changed
+         {"foreign"} it is the claim of another agent: nothing was changed
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -21,6 +23,8 @@ local task = load_record(id)
 if not task or task.fence ~= string.sub(ARGV[1], 24) then return { 'stale' } end
 local _, is_worker = holder_of(ARGV[1])
 if is_worker then return { 'stale' } end
+-- a task that was given back has no holder, and nothing left to renew
+if ARGV[4] ~= '' and task.worker ~= ARGV[4] and task.worker ~= '-' then return { 'foreign' } end
 local verdict, ran_ms = 'ended', math.max(0, now - tonumber(task.since))
 if task.state == 'r' then
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return { 'stale' } end

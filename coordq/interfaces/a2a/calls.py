@@ -44,9 +44,15 @@ def reserve_task(
     owner: Owner, message: a2a.Message, skill: str, arguments: dict[str, Any]
 ) -> Call[str]:
     """Decides the id of a message's task: the same for each repeat of the message."""
+
+    def read(reply: bytes) -> str:
+        if not is_id(task_id := reply.decode()):
+            raise ValueError("the record of this message names no task")
+        return task_id
+
     repeat = digest(owner, message.message_id, message.context_id, skill, arguments)
     args = (digest(owner), repeat, new_id(owner.shard), message.context_id, KEEP_S * 1000)
-    return Call("a2a/reserve_task", owner.shard, args, bytes.decode)
+    return Call("a2a/reserve_task", owner.shard, args, read)
 
 
 def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:

@@ -96,13 +96,15 @@ class AgentRequestHandler(RequestHandler):
     ) -> a2a.Task:
         with self._request(params, context, writes=True) as owner:
             task = await self._get(owner, params.id)
-            if task.state.ended:
-                raise a2a_errors.TaskNotCancelableError(f"Task {task.id} has ended already.")
-            await self._client.tasks.cancel(task.id, reason=f"cancelled by {owner.caller}")
-            with suppress(WaitTimeout):
-                async for _ in self._client.tasks.follow(task.id, timeout=CANCEL_WAIT_S):
-                    pass
-            return await self._show(await self._get(owner, task.id))
+            if not task.state.ended:
+                await self._client.tasks.cancel(task.id, reason=f"cancelled by {owner.caller}")
+                with suppress(WaitTimeout):
+                    async for _ in self._client.tasks.follow(task.id, timeout=CANCEL_WAIT_S):
+                        pass
+                task = await self._get(owner, task.id)
+                if task.state not in (TaskState.SUCCEEDED, TaskState.FAILED):
+                    return await self._show(task)
+            raise a2a_errors.TaskNotCancelableError(f"Task {task.id} has ended already.")
 
     async def on_list_tasks(
         self, params: a2a.ListTasksRequest, context: ServerCallContext

@@ -14,6 +14,7 @@ from google.protobuf.struct_pb2 import Value
 
 from coordq.base.content_hash import digest
 from coordq.fleet.agents.directory import OUTSIDE, AgentView
+from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.model import Task, TaskState
 
 AGENT: Final = "a2a-agent"
@@ -38,7 +39,8 @@ _STATES: Final = {
 
 def skills_of(agent: AgentView) -> list[str]:
     """The agent's tasks. An external agent that names none claims tasks of any name."""
-    return sorted(agent.tasks) or ([agent.name] if agent.state == OUTSIDE else [])
+    names = sorted(agent.tasks) or ([agent.name] if agent.state == OUTSIDE else [])
+    return [name for name in names if not name.startswith(RESERVED)]
 
 
 def make_card(agent: AgentView, url: str, *, needs_token: bool) -> a2a.AgentCard:

@@ -9,15 +9,24 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from pydantic import Field
 
-from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused, TaskNotFound
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, Refused
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.plan_tools import claim_item
-from coordq.interfaces.mcp.tool import AgentName, Answer, JSONValue, Tool, Wait, without_empty
+from coordq.interfaces.mcp.tool import (
+    AgentName,
+    Answer,
+    JSONValue,
+    Tool,
+    Wait,
+    shortened,
+    without_empty,
+)
 
 if TYPE_CHECKING:
     from coordq.work.claims.api import AsyncClaimedTask
 
 ClaimToken = Annotated[str, "As task_claim returned it."]
+TEXT_CHARS: Final = 1000
 _NO_TASK: Final = (
     "No ready task fits you. With a role or capabilities, you get only tasks that require them, "
     "or whose names you have registered as `tasks`."
@@ -106,7 +115,9 @@ async def task_claim(
             wait,
         )
         answer = {"name": task.name, "args": task.args} if task else {"note": _NO_TASK}
-    if task and ctx.cancelled.is_set():
+    if task:
+        answer |= without_empty(last_error=await _last_error(ctx, task))
+    if task and ctx.cancelled.is_set():  # nothing may be awaited between this and the answer
         await task.release()
         return {"claimed": False}
     # A model may have forgotten a task, or missed the answer; nobody else would ever get it.
@@ -120,7 +131,6 @@ async def task_claim(
     if session:
         session.keep_claim(task, lease)
         note = "It is yours until you end it or exit."
-    answer |= without_empty(last_error=await _last_error(ctx, task))
     facts = {"token": task.token, "id": task.id, "attempt": task.attempt, "fence": task.fence}
     return {"claimed": True, **facts, **answer, "note": note}
 
@@ -129,19 +139,12 @@ async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
     if task.attempt > 1:
         with suppress(CoordqError):  # the agent has the claim, and must hear of it
             error = (await ctx.client.tasks.get(task.id)).error or {}
-            return str(error.get("message", ""))[:1000]
+            return str(shortened(error.get("message", ""), TEXT_CHARS, "task_result"))
     return ""
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
-    """Refuses the token of another agent, before `claimed` sets the lease that the token names."""
-    with suppress(TaskNotFound):
-        task = await ctx.client.tasks.get(token[:22])
-        if token[23:].partition(".")[0] == str(task.fence):
-            ctx.agent_name(task.worker or "")
-    claimed = await ctx.client.tasks.claimed(token)
-    ctx.agent_name(claimed.me)
-    return claimed
+    return await ctx.client.tasks.claimed(token, me="" if ctx.caller.is_shared else ctx.caller.name)
 
 
 def _ended(ctx: ToolContext, token: str, state: str) -> Answer:
@@ -167,7 +170,10 @@ async def task_progress(
     solutions = await task.progress(done, total, message, blockers=blockers)
     with suppress(AgentNotFound, Refused):  # the claim does not depend on the registry
         await ctx.client.agents.heartbeat(task.me)
-    hints = [{"id": one.id, "content": one.content[:1000]} for one in solutions]
+    hints = [
+        {"id": one.id, "content": shortened(one.content, TEXT_CHARS, "memory_search")}
+        for one in solutions
+    ]
     return {"state": "running", **without_empty(solutions=hints)}
 
 
@@ -181,10 +187,16 @@ async def task_fail(
     ctx: ToolContext,
     *,
     token: ClaimToken,
-    error: Annotated[str, "What went wrong."],
+    error: Annotated[str, "What went wrong."] = "",
     retry: Annotated[bool, "False if no other attempt can succeed."] = True,
+    release: Annotated[bool, "Only give it back for another agent. No attempt is used."] = False,
 ) -> Answer:
-    """End your attempt at a claimed task. It is tried again while it has attempts left."""
+    """Fail a claimed task, which is tried again while it has attempts left; or give it back."""
+    if release == bool(error) or (release and not retry):
+        raise InvalidArguments("task_fail: give an `error`, or release=true and nothing else.")
+    if release:
+        await (await _claimed(ctx, token)).release()
+        return _ended(ctx, token, "released")
     is_retried = await (await _claimed(ctx, token)).fail(error, retry=retry)
     return _ended(ctx, token, "retrying" if is_retried else "failed")
 
@@ -212,18 +224,17 @@ async def message_read(
     wait: Wait = 0,
     limit: Annotated[int, Field(ge=1, le=100)] = 10,
 ) -> Answer:
-    """Take the oldest messages out of your mailbox. Each is returned only once."""
+    """Take the oldest messages out of your mailbox."""
     me = await ctx.registered(agent)
-    async with ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit) as mailbox:
-        found = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
-        if not found or ctx.cancelled.is_set():  # closing gives the messages back
-            return {"messages": []}
-        for question in (one for one in found if one.message.reply_to):
-            text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
-            await question.reply_error("no-handler", text, sender=me.name)
-        await mailbox.ack_many(found)
-        with suppress(CoordqError):  # an error would hide messages that cannot be read again
-            await mailbox.close()
+    mailbox = ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit)
+    await ctx.after_answer.enter_async_context(mailbox)
+    found = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
+    if ctx.cancelled.is_set():  # closing gives the messages back
+        return {"messages": []}
+    ctx.after_answer.push_async_callback(mailbox.ack_many, found)
+    text = f"{me.name} is an MCP client, which cannot answer `ask`. Send it a message."
+    for one in (one for one in found if one.message.reply_to):
+        ctx.after_answer.push_async_callback(one.reply_error, "no-handler", text, sender=me.name)
     messages = [
         without_empty(sender=one.message.sender, kind=one.message.kind, channel=one.topic)
         | {"body": one.body}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -103,6 +103,8 @@ class ToolContext:
     session: StdioSession | None
     cancelled: asyncio.Event
     """Set when the client has given up on the call. The tool must then take nothing for it."""
+    after_answer: AsyncExitStack
+    """Closed when the tool has returned: for what cannot be undone if the client cancels."""
 
     async def wait_for(self, take: Callable[[float], Awaitable[T]], wait_s: float) -> T:
         """Calls `take` with short waits, until it has something, or the time or the call ends."""

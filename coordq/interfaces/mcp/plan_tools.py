@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from pydantic import Field
 
-from coordq.base.clock import monotonic
+from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.model import ENDED_STATUSES
-from coordq.errors import Conflict, CoordqError, NotFound, suppress_errors
-from coordq.interfaces.mcp.context import POLL_S, ToolContext
+from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
+from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
+from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import RESULT_TTL_S, task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
-from coordq.work.tasks.spec import PRIORITIES
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.items import PlanItem
@@ -33,8 +33,6 @@ CONFLICTS_SHOWN: Final = 5
 REASONS_SHOWN: Final = 5
 OUTCOME_CHARS: Final = 2000
 _SUMMARY: Final = ("id", "title", "status", "assignee", "after")
-_HELD: Final = ("running", "blocked")
-"""Items with these statuses are tried last, since they are free only if their agent is gone."""
 
 
 async def plan_show(
@@ -103,9 +101,12 @@ async def plan_edit(
     try:
         replica = await ctx.client.plans.open(plan, me=me, create=False)
     except NotFound:
-        PlanView(Replica(me=me, peer=1, now_ms=int)).update(items)  # a wrong edit creates no plan
+        draft = PlanView(Replica(me=me, peer=1, now_ms=int))  # a wrong edit creates no plan
+        _check_after(draft, items)
+        draft.update(items)
         replica = await ctx.client.plans.open(plan, me=me)
     async with replica:
+        _check_after(replica, items)
         statuses = _new_statuses_of_started_items(replica, items)
         replica.update(items)
         for name, status in statuses.items():
@@ -124,6 +125,22 @@ async def plan_edit(
             except CoordqError as error:  # the edits and the other starts stay
                 refused[name] = {"code": error.code, "message": error.message}
     return {"edited": len(items), **without_empty(started=started, not_started=refused)}
+
+
+def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) -> None:
+    """Refuses an edit after which an item would wait for one that does not exist."""
+    left = [name for name in dict.fromkeys([*plan.ids(), *items]) if items.get(name, 1) is not None]
+    known = set(left)
+    for name in left:
+        kept = [one for one in plan[name].after if one in items] if name in plan else []
+        after = (items.get(name) or {}).get("after", kept)
+        for other in after if isinstance(after, list) else [after]:
+            if isinstance(other, str) and other not in known:
+                raise InvalidInput(
+                    f"Item {name!r:.80} would come after {other!r:.80}, which would not be in the "
+                    f"plan{did_you_mean(other, left) or '.'} Change its `after`, or add that item.",
+                    code="invalid-plan-edit",
+                )
 
 
 def _new_statuses_of_started_items(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
@@ -146,66 +163,45 @@ async def claim_item(
     ctx: ToolContext, me: AgentView, plan: str, item: str, *, lease: float, wait: float
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims an item, or the next one that fits. Returns its task, and what to tell the agent."""
-    deadline = monotonic() + wait
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
-        if item and ((one := replica[item]).status in ENDED_STATUSES or one.task or one.flow):
-            raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, one, me)}")
-        while True:
-            for one in [replica[item]] if item else _candidates(replica, me):
-                with suppress_errors(*(() if item else (Conflict, NotFound))):  # changed meanwhile
-                    fields = without_empty(**one.to_dict() | {"status": None, "assignee": None})
-                    if task := await replica.claim(one, lease=lease):
-                        earlier = filter(None, map(replica.get, one.after))
-                        outcomes = {each.id: await _outcome(ctx, each) for each in earlier}
-                        return task, without_empty(item=fields, earlier_items=outcomes)
-            if monotonic() >= deadline or ctx.cancelled.is_set():
-                counts = dict(Counter(one.status for one in replica))
-                left = (
-                    [replica[item]]
-                    if item
-                    else [one for one in replica if one.status not in {"done", "cancelled"}]
-                )
-                left.sort(key=lambda one: bool(_waits_for(replica, one)))  # the causes first
-                reasons = {one.id: _why_not(replica, one, me) for one in left[:REASONS_SHOWN]}
-                note = "No item is free for you now." if left else "No item is left to do."
-                return None, without_empty(note=note, counts=counts, reasons=reasons)
-            await asyncio.sleep(POLL_S)
-            await replica.refresh()
+        found = item and find_obstacle(replica, item, (me.role, me.capabilities))
+        if found and "after" not in found.facts:  # there, the plan's own error names a cycle
+            raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
+
+        async def claim(pause_s: float) -> AsyncClaimedTask | None:
+            task = await replica.claim(
+                item or ..., role=me.role, capabilities=me.capabilities, lease=lease
+            )
+            await asyncio.sleep(0 if task else pause_s)
+            return task
+
+        if task := await ctx.wait_for(claim, wait):
+            one = replica[task.args["item"]]
+            fields = without_empty(**one.to_dict() | dict.fromkeys(("status", "assignee", "run")))
+            earlier = filter(None, map(replica.get, one.after))
+            outcomes = {each.id: await _outcome(ctx, each) for each in earlier}
+            return task, without_empty(item=fields, earlier_items=outcomes)
+        left = [one.id for one in replica if one.status not in {"done", "cancelled"}]
+        left.sort(key=lambda name: bool(waits_for(replica, name)))  # the causes first
+        shown = [item] if item else left[:REASONS_SHOWN]
+        return None, without_empty(
+            note="No item is free for you now." if left else "No item is left to do.",
+            counts=dict(Counter(one.status for one in replica)),
+            reasons={name: _why_not(replica, name, me) for name in shown},
+        )
 
 
-def _candidates(plan: AsyncPlan, me: AgentView) -> list[PlanItem]:
-    done = {one.id for one in plan if one.status == "done"}
-    fitting = [
-        one
-        for one in plan
-        if one.status in ("todo", "queued", *_HELD)
-        and (one.run or one.status == "todo")  # else somebody has set the status by hand
-        and one.task is one.flow is None
-        and one.role in {None, me.role}
-        and me.capabilities.issuperset(one.capabilities)
-        and done.issuperset(one.after)
-    ]
-    return sorted(fitting, key=lambda one: (one.status in _HELD, PRIORITIES.index(one.priority)))
-
-
-def _waits_for(plan: AsyncPlan, item: PlanItem) -> list[str]:
-    statuses = {one: plan[one].status if one in plan else "not in the plan" for one in item.after}
-    return [f"{one} ({status})" for one, status in statuses.items() if status != "done"]
-
-
-def _why_not(plan: AsyncPlan, item: PlanItem, me: AgentView) -> str:
+def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Says why an agent did not get an item."""
-    if item.run and item.status in _HELD:
+    item, found = plan[name], find_obstacle(plan, name, (me.role, me.capabilities))
+    if item.run and item.status in {"running", "blocked"}:
         return f"{item.assignee or 'A worker'} has it."
-    if item.status != "todo" and not (item.run and item.status == "queued"):
-        return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
-    if waits_for := _waits_for(plan, item):
-        return f"It comes after {', '.join(waits_for):.200}."
-    if not item.run and (item.task or item.flow):
-        return "It has a task or flow: enqueue that with `start` of plan_edit."
-    if item.role not in {None, me.role} or not me.capabilities.issuperset(item.capabilities):
-        return f"It needs {without_empty(role=item.role, capabilities=list(item.capabilities))}."
-    return f"It waits for a retry or a worker. Ask task_why about {item.run}."
+    if item.run and item.status == "queued" and not isinstance(found, Conflict):
+        return f"It waits for a retry or a worker. Ask task_why about {item.run}."
+    if found and item.status not in ENDED_STATUSES:
+        has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
+        return found.message if isinstance(found, Conflict) else has_task
+    return f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
 
 
 TOOLS: Final = (Tool(plan_show, "reads"), Tool(plan_edit, "removes"))

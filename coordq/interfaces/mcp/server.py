@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,7 +23,7 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.interfaces.http_server import LOCAL_CALLER, Caller
 from coordq.interfaces.mcp import agent_tools, memory_tools, plan_tools, task_tools
-from coordq.interfaces.mcp.context import StdioSession, ToolContext
+from coordq.interfaces.mcp.context import CLOSE_S, StdioSession, ToolContext
 from coordq.interfaces.mcp.tool import Answer, Tool
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ class ToolServer:
         self._client: AsyncClient | None = None
         self._connecting = asyncio.Lock()
         self._session: StdioSession | None = None
-        self._calls = BackgroundTasks()
+        self._calls, self._after_answers = BackgroundTasks(), BackgroundTasks()
         self._server: Server[Any] = Server(
             "coordq",
             version=coordq.__version__,
@@ -103,6 +104,7 @@ class ToolServer:
         if self._client is not None:
             if self._session is not None:
                 await self._session.close(self._client)
+            await self._after_answers.wait(CLOSE_S)
             await self._client.close()
 
     def _caller(self, request: ServerRequestContext[Any]) -> Caller:
@@ -151,9 +153,10 @@ class ToolServer:
     async def _run(
         self, tool: Tool, given: dict[str, Any], caller: Caller, cancelled: asyncio.Event
     ) -> types.CallToolResult:
+        after_answer = AsyncExitStack()
         try:
             arguments = tool.check(given)
-            ctx = ToolContext(await self.client(), caller, self._session, cancelled)
+            ctx = ToolContext(await self.client(), caller, self._session, cancelled, after_answer)
             return _result(await tool.function(ctx, **arguments))
         except CoordqError as error:
             if self._session and isinstance(error, StaleClaim | TaskCancelled):
@@ -162,6 +165,15 @@ class ToolServer:
         except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
             _log.exception("the tool %s failed", tool.definition.name)
             return _error("bug", f"{type(error).__name__}: {error}. Please report this.")
+        finally:
+            self._after_answers.start(_close(after_answer))
+
+
+async def _close(after_answer: AsyncExitStack) -> None:
+    try:
+        await after_answer.aclose()
+    except CoordqError as error:
+        _log.warning("messages that were read may be delivered again: %s", error)
 
 
 def _error(code: str, message: str) -> types.CallToolResult:

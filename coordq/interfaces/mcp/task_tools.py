@@ -21,6 +21,9 @@ from coordq.errors import (
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_empty
 from coordq.work.flows.file.parser import parse_standalone
+from coordq.work.flows.status.view import FlowView
+from coordq.work.tasks.builtin_names import check_not_reserved
+from coordq.work.tasks.model import Task
 
 RESULT_TTL_S: Final = 86_400
 """A model may ask for a result much later than a program would."""
@@ -43,6 +46,7 @@ async def task_enqueue(
     unique: Annotated[str, "While a task with this key has not ended, that one is returned."] = "",
 ) -> Answer:
     """Enqueue a task for a worker or another agent. Its result is kept for a day."""
+    check_not_reserved(name)
     handle = await ctx.client.tasks.enqueue(
         name,
         args,
@@ -75,16 +79,14 @@ async def flow_run(
     return {"id": (await ctx.client.flows.run(parse_standalone(flow, "flow"))).id}
 
 
-async def _is_flow(ctx: ToolContext, id: str) -> bool:
-    """Tells the id of a flow from that of a task. Raises TaskNotFound if it is neither."""
+async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
+    """Reads a task or a flow. Raises TaskNotFound if the id is neither."""
     try:
-        await ctx.client.tasks.get(id)
+        return await ctx.client.tasks.get(id)
     except TaskNotFound:
         with suppress(FlowNotFound):
-            await ctx.client.flows.get(id, steps=False)
-            return True
+            return await ctx.client.flows.get(id, steps=False)
         raise
-    return False
 
 
 async def task_result(
@@ -95,20 +97,24 @@ async def task_result(
     max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
 ) -> Answer:
     """Get the result or the error of a task or flow. If it has not ended, this says why."""
-    client, is_flow = ctx.client, await _is_flow(ctx, id)
+    found, details = await _get(ctx, id), Answer()
+    api = ctx.client.tasks if isinstance(found, Task) else ctx.client.flows
+    has_ended = found.state.ended if isinstance(found, Task) else found.ended
     try:
-        result = await (client.flows if is_flow else client.tasks).result(id, timeout=wait)
+        if wait or has_ended:  # asking for a result that is not there writes to Redis
+            result = await api.result(id, timeout=wait)
+            return {"state": "succeeded", "result": shortened(result, max_chars)}
     except (TaskFailed, TaskCancelled, FlowFailed) as error:
-        details = {"error": shortened(error.message, max_chars)}
+        details["error"] = shortened(error.message, max_chars)
     except WaitTimeout:
-        details = {"why": await client.tasks.why(id)}
-    else:
-        return {"state": "succeeded", "result": shortened(result, max_chars)}
-    if is_flow:
-        flow = await client.flows.get(id, steps=False)
-        return {"state": flow.state, "steps": flow.total, "steps_left": flow.left, **details}
-    task = await client.tasks.get(id)
-    return without_empty(state=task.state, progress=task.progress, **details)
+        pass
+    found = await _get(ctx, id) if wait else found
+    details = details or {"why": await ctx.client.tasks.why(id)}
+    if not isinstance(found, Task):
+        return {"state": found.state, "steps": found.total, "steps_left": found.left, **details}
+    if found.error and not found.state.ended:
+        details["last_error"] = shortened(found.error.get("message", ""), max_chars)
+    return without_empty(state=found.state, progress=found.progress, **details)
 
 
 async def task_why(ctx: ToolContext, *, id: TaskOrFlow) -> Answer:
@@ -120,7 +126,7 @@ async def task_cancel(
     ctx: ToolContext, *, id: TaskOrFlow, reason: str = "cancelled by request"
 ) -> Answer:
     """Cancel a task or flow. A running task stays `running` until its worker has stopped it."""
-    api = ctx.client.flows if await _is_flow(ctx, id) else ctx.client.tasks
+    api = ctx.client.tasks if isinstance(await _get(ctx, id), Task) else ctx.client.flows
     return {"state": (await api.cancel(id, reason=reason)).state}
 
 

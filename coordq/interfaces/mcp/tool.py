@@ -12,7 +12,7 @@ from mcp import types
 from pydantic import ConfigDict, Field, ValidationError, WithJsonSchema, create_model
 from pydantic.json_schema import GenerateJsonSchema
 
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import plain, read_json
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidArguments
 
@@ -98,12 +98,15 @@ def _described(hint: Any) -> Any:
     return hint
 
 
-def shortened(value: Any, max_chars: int) -> Any:
-    """Returns a value, or the start of its text and a note if it is longer than `max_chars`."""
-    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+def shortened(value: Any, max_chars: int, tool: str = "") -> Any:
+    """Returns a value, or the start of its text and a note if it is longer than `max_chars`.
+
+    tool: the tool that shows all of it, if that is not the one that was called.
+    """
+    text = value if isinstance(value, str) else json.dumps(plain(value), ensure_ascii=False)
     if len(text) <= max_chars:
         return value
-    return f"{text[:max_chars]}... [cut: max_chars={len(text)} shows all]"
+    return f"{text[:max_chars]}... [cut: {tool and f'{tool} with '}max_chars={len(text)} shows all]"
 
 
 def without_empty(**fields: Any) -> Answer:

@@ -20,7 +20,14 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.claim_next import claim_next, from_token
-from coordq.work.claims.model import HeldClaim, check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.claims.model import (
+    PLAN_ITEMS_QUEUE,
+    HeldClaim,
+    check_lease,
+    claim_lost,
+    dump_result,
+    make_claimant,
+)
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
@@ -289,10 +296,15 @@ async def claim_task(
 ) -> AsyncClaimedTask | None:
     """Claims the most urgent task that fits, for `client.tasks.claim`."""
     claimant = make_claimant(me, **fit)
+    if PLAN_ITEMS_QUEUE in claimant.queues:  # only the plan knows what an item needs and waits for
+        raise InvalidOption(
+            f"The queue {PLAN_ITEMS_QUEUE!r} holds items of plans: claim them through their plan.",
+            option="queues",
+        )
     held = await claim_next(client.engine, claimant, arguments.timeout("wait", wait))
     return None if held is None else AsyncClaimedTask(client, held)
 
 
-async def resume_claim(client: AsyncClient, token: str) -> AsyncClaimedTask:
+async def resume_claim(client: AsyncClient, token: str, me: str) -> AsyncClaimedTask:
     """Returns the claimed task of a token, for `client.tasks.claimed`."""
-    return AsyncClaimedTask(client, await from_token(client.engine, token))
+    return AsyncClaimedTask(client, await from_token(client.engine, token, me))

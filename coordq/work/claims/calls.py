@@ -11,6 +11,7 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.engine.call import Call
+from coordq.errors import Refused
 from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.tasks.calls.claim import Claim, can_serve, read_claim
 from coordq.work.tasks.model import BY_LETTER, TaskState, unrecognized_record
@@ -112,13 +113,20 @@ def list_external_claims(shard: int, cursor: int) -> Call[tuple[int, dict[bytes,
     return Call("claims/list", shard, (cursor,), read)
 
 
-def renew_claim(key: str, lease_ms: int, *, with_args: bool = False) -> Call[ClaimStatus | None]:
+def renew_claim(
+    key: str, lease_ms: int, *, with_args: bool = False, me: str = ""
+) -> Call[ClaimStatus | None]:
     """Renew a lease. The reply is None when the claim is lost; it raises UnrecognizedData."""
     task_id = key.partition("|")[0]
 
     def read(reply: Any) -> ClaimStatus | None:
         if reply[0] == b"stale":
             return None
+        if reply[0] == b"foreign":
+            raise Refused(
+                f"Task {task_id} was claimed by another agent than {me!r}. Use your own token.",
+                code="permission-denied",
+            )
         verdict, record, worker, ran_ms, outcome = reply
         claim = read_claim(task_id.encode(), record)
         if claim.unreadable:
@@ -127,4 +135,4 @@ def renew_claim(key: str, lease_ms: int, *, with_args: bool = False) -> Call[Cla
         holder = worker.decode(errors="replace")
         return ClaimStatus(verdict.decode(), claim, state, holder, ran_ms, outcome)
 
-    return Call("claims/renew", shard_of(task_id), (key, lease_ms, int(with_args)), read)
+    return Call("claims/renew", shard_of(task_id), (key, lease_ms, int(with_args), me), read)

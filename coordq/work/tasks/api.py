@@ -423,15 +423,16 @@ class AsyncTasksAPI(AsyncAPIBase):
             claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
         )
 
-    async def claimed(self, token: str) -> AsyncClaimedTask:
+    async def claimed(self, token: str, *, me: str = "") -> AsyncClaimedTask:
         """Returns a task that was claimed before, also by another process, and renews its lease.
 
         token: that of a claimed task, or the `key` of a claim by id.
+        me: if given, the claim of any other agent is refused, and its lease stays as it is.
 
-        Raises InvalidOption, StaleClaim.
+        Raises InvalidOption, Refused (permission-denied), StaleClaim.
         """
         resume = features.load_operation_async("resume_claim")
-        claimed: AsyncClaimedTask = await resume(self._client, token)
+        claimed: AsyncClaimedTask = await resume(self._client, token, check_is_text("me", me))
         return claimed
 
     # -- approvals and signals -----------------------------------------------------------------

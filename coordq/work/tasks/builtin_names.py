@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from coordq.base.names import invalid_name
+
 RESERVED: Final = "coordq."
 APPROVAL: Final = "coordq.approval"
 SIGNAL: Final = "coordq.signal"
@@ -18,3 +20,9 @@ VERDICT_HEADER: Final = "coordq-quorum"
 """The header of such a task: JSON with the name of the judges' `task`, and the quorum."""
 BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT)
 """Tasks that every worker can run, whatever handlers it has loaded."""
+
+
+def check_not_reserved(name: str) -> None:
+    """Raises InvalidInput (invalid-name) for a name that only coordq's own tasks may have."""
+    if name.startswith(RESERVED):
+        raise invalid_name("task", name, f"names that begin with {RESERVED!r} are coordq's own")

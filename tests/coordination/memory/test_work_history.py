@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -12,8 +13,9 @@ import coordq
 from benchmarks.state import end_to_end
 from coordq import Client
 from coordq.base.ids import new_id
+from coordq.coordination.memory.keys import memory_plan_snapshots
 from coordq.coordination.plans.services import PlanSnapshotter
-from coordq.engine import agent_keys
+from coordq.engine import agent_keys, keys
 from coordq.interfaces.cli.root import cli
 from coordq.testing import InProcessWorker
 from tests.coordination.memory.work_history_support import claim, record_all, root, run, run_round
@@ -149,6 +151,25 @@ def test_only_the_latest_snapshots_of_a_plan_are_kept(client: Client) -> None:
     found = client.memory.plan_snapshots("busy", limit=100)
     assert [one.data["items"]["docs"]["progress"] for one in found] == list(range(26, 2, -1))
     assert len(client.memory.plan_snapshots("quiet")) == 1
+
+
+def test_snapshots_that_are_taken_at_once_stay_within_the_limit(client: Client) -> None:
+    """Each gets a place of its own in the order, and the list names exactly those that exist."""
+    with client.plans.open("busy", me="ada") as plan:
+
+        def take(_: int) -> None:
+            plan.counter("rounds").add()
+            plan.sync()
+            client.memory.snapshot_plan("busy")
+
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(take, range(120)))
+
+    key = memory_plan_snapshots(keys.root(client.namespace, 0))
+    flat = client.engine.execute(0, "ZRANGE", key, 0, -1, "WITHSCORES")
+    found = {one.id for one in client.memory.plan_snapshots("busy", limit=100)}
+    assert {row.split()[0].decode() for row in flat[::2]} == found
+    assert len(set(flat[1::2])) == len(found) == 24
 
 
 def test_snapshots_of_many_plans_leave_room_for_other_entries(

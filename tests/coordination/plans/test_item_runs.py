@@ -13,6 +13,7 @@ import coordq
 from coordq import Plan, TaskOptions
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
+from coordq.engine import scripts
 from coordq.errors import Conflict, RedisFull, StaleClaim, TaskCancelled
 from tests.coordination.plans.plan_fleet import PlanFleet, settle
 from tests.fixtures.commands import Shell
@@ -266,3 +267,76 @@ def test_nobody_is_told_to_start_a_worker_for_a_released_item(
     report = shell("doctor").output
     assert "queues" in report
     assert "plan-item" not in report
+
+
+def test_without_an_item_the_most_urgent_free_one_that_fits_is_claimed(fleet: PlanFleet) -> None:
+    """Each of the others has one reason to be left out; an expired claim is free again."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    ada.update(
+        {
+            "low": {"priority": "low"},
+            "job": {"task": "t"},
+            "old": {"status": "done"},
+            "odd": {"status": "pending"},
+            "late": {"after": ["low"]},
+            "rust": {"capabilities": ["python", "rust"]},
+            "boss": {"role": "lead"},
+            "mine": {"role": "dev", "capabilities": ["python"], "after": ["old"]},
+            "high": {"priority": "high"},
+        }
+    )
+    ada.sync()
+
+    def claim_all() -> list[coordq.ClaimedTask]:
+        return list(iter(lambda: bob.claim(role="dev", capabilities=["python"]), None))
+
+    first = claim_all()
+    assert [one.args["item"] for one in first] == ["high", "mine", "low"]
+    first[0].fail("later", delay=3600)
+    fleet.redis.zadd(f"{fleet.root}lease", {first[2].claim.key: 1})
+    assert [one.args["item"] for one in claim_all()] == ["low"]
+
+
+def test_an_item_is_not_given_to_an_agent_that_lacks_what_it_needs(fleet: PlanFleet) -> None:
+    """Neither by its id, nor through the queue that holds it after a release."""
+    ada = fleet.open("ada")
+    ada.add("a", role="dev", capabilities=["python", "rust"])
+    claimed(ada, role="dev", capabilities=["python", "rust", "go"]).release()
+
+    with pytest.raises(Conflict, match="needs the role dev"):
+        ada.claim("a", capabilities=["python", "rust"])
+    with pytest.raises(Conflict, match="needs the capability rust"):
+        ada.claim("a", role="dev", capabilities=["python"])
+    with raises_code("invalid-option", match="through their plan"):
+        fleet.client.tasks.claim(me="eve", queues=["default", "plan-items"])
+
+
+def test_items_that_others_hold_cost_a_claim_no_calls(fleet: PlanFleet) -> None:
+    """Every idle agent asks twice a second."""
+    ada = fleet.open("ada")
+    ada.update({f"item-{number}": {} for number in range(3)})
+    assert len(list(iter(ada.claim, None))) == 3
+
+    with fleet.redis.monitor() as monitor:
+        assert ada.claim() is None
+        fleet.redis.echo("the-end")
+        seen = ""
+        while "the-end" not in seen:
+            seen += str(monitor.connection.read_response())
+
+    assert scripts.load("plan_runs/get").sha in seen
+    assert scripts.load("tasks/claim_one").sha not in seen
+
+
+def test_the_token_of_another_agent_is_refused_and_renews_nothing(fleet: PlanFleet) -> None:
+    """Its holder can still repeat a release, after which the task has no holder."""
+    ada, tasks = fleet.open("ada"), fleet.client.tasks
+    ada.add("a")
+    claim = claimed(ada, lease=3600)
+
+    with raises_code("permission-denied"):
+        tasks.claimed(claim.claim.key, me="bob")
+
+    assert (tasks.get(claim.id).lease_left_ms or 0) > 1_000_000
+    for _ in range(2):
+        tasks.claimed(claim.token, me="ada").release()

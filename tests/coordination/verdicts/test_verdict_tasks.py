@@ -63,6 +63,18 @@ def test_a_liar_is_outvoted_and_its_dissent_is_kept(group: JudgeGroup) -> None:
     assert group.client.verdicts.evidence() == []
 
 
+@pytest.mark.long
+async def test_an_mcp_client_reads_a_verdict(group: JudgeGroup, tmp_path: Path) -> None:
+    """It is the only result that is not plain JSON."""
+    from tests.interfaces.mcp.support import MCPServerProcess
+
+    with MCPServerProcess(tmp_path, group.url) as server:
+        async with server.connect() as call:
+            answer = await call("task_result", id=run(group, "shout", HI).id, max_chars=100_000)
+
+    assert answer["result"]["value"] == "HI"
+
+
 def test_a_task_function_brings_its_options_and_type_hints(group: JudgeGroup) -> None:
     """As in flows and schedules. Its timeout is for the run of a judge, not for the decision."""
 

@@ -20,7 +20,9 @@ from a2a.types import Message
 import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
+from tests.damage import VALUES
 from tests.fixtures.commands import end
 from tests.interfaces.a2a.a2a_setup import token
 from tests.proxy import LossyProxy
@@ -300,3 +302,56 @@ async def test_a_caller_is_told_that_an_agent_without_tasks_is_offline(
     async with served(url) as http:
         reply = await http.post("/agents/coder", json=sending(metadata={}))
     assert "'coder' is offline" in reply.json()["error"]["message"]
+
+
+async def test_no_skill_is_a_task_of_coordq_itself(client: coordq.Client, url: str) -> None:
+    """Any MCP client can register such a name, and every worker would run the task."""
+    client.agents.register("coder", tasks=["file", "coordq.expand"], ttl=600)
+    async with served(url) as http:
+        reply = await http.post("/agents/coder", json=sending(metadata={"skill": "coordq.expand"}))
+    assert "has no skill" in reply.json()["error"]["message"]
+
+
+async def test_a_repeated_message_finds_its_task_after_the_agent_has_changed(
+    client: coordq.Client, url: str
+) -> None:
+    """A caller repeats a message whose answer it has missed, perhaps after a deployment."""
+    body = sending()
+    async with served(url) as http:
+        first = await result(http, body)
+        client.agents.register("clerk", tasks=["file"], role="senior", capabilities=["x"], ttl=600)
+        assert await result(http, body) == first
+
+
+async def test_a_cancel_that_races_the_end_reports_what_has_won(
+    client: coordq.Client, proxy: LossyProxy, namespace: str
+) -> None:
+    """The protocol has an error for a task that can no longer be cancelled."""
+    async with served(f"{proxy.url}?ns={namespace}") as http:
+        task_id = (await result(http, sending()))["task"]["id"]
+        claim = client.tasks.claim(me="clerk", lease=600)
+        assert claim
+        cancel = asyncio.ensure_future(http.post(AGENT, json=rpc("CancelTask", id=task_id)))
+        await wait_until_async(lambda: client.tasks.get(task_id).cancel_requested)
+        client.engine.run(finish(0, [TaskOutcome("succeeded", task_id, claim.fence, b"1")]))
+
+        assert "has ended" in (await cancel).json()["error"]["message"]
+
+
+async def test_a_damaged_key_harms_only_its_own_message(url: str, client: coordq.Client) -> None:
+    """The list of its caller, and other messages, go on working."""
+    body, execute = sending(), client.engine.execute
+    async with served(url) as http:
+        await result(http, body)
+        (tasks,), (message,) = (
+            execute(0, "KEYS", f"{keys.root(client.namespace, 0)}a2a:{kind}:*")
+            for kind in ("tasks", "message")
+        )
+        for number, value in enumerate((*VALUES, coordq.new_id().encode() + b"\xff")):
+            execute(0, "SET", message, value)
+            execute(0, "ZADD", tasks, 1, value)
+
+            answer = (await http.post(AGENT, json=body)).json()
+            assert "unrecognized-data" in str(answer), value
+            await result(http, sending())
+            assert (await result(http, rpc("ListTasks", pageSize=1)))["totalSize"] == number + 2

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import coordq
 from coordq import Client
+from tests.clusters import Cluster
 from tests.interfaces.mcp.support import MCPServerProcess
 
 pytestmark = pytest.mark.integration
@@ -78,7 +80,7 @@ async def test_results_and_errors_of_items_reach_the_next_agent(
 async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) -> None:
     """Most of these items never become free by waiting."""
     items = {
-        "late": {"after": ["tpyo"]},
+        "late": {"after": ["held"]},
         "held": {},
         "odd": {"status": "pending"},
         "job": {"task": "build"},
@@ -88,8 +90,8 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
         "held": "ada has it",
         "odd": "status is pending",
         "job": "`start` of plan_edit",
-        "rust": "needs {'capabilities': ['rust']}",
-        "late": "after tpyo (not in the plan)",
+        "rust": "needs the capability rust",
+        "late": "after held (running)",
     }
     async with server.connect("ada") as call:
         await call("agent_register")
@@ -98,6 +100,7 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
         reasons = (await call("task_claim", plan="stuck"))["reasons"]
         assert [name for name, text in expected.items() if text not in reasons[name]] == []
         assert list(reasons)[-1] == "late"
+        assert "rust" in await call.error("task_claim", plan="stuck", item="rust")
         await call("plan_edit", plan="stuck", items=dict.fromkeys(items))
         assert (await call("task_claim", plan="stuck"))["note"] == "No item is left to do."
 
@@ -110,6 +113,8 @@ async def test_errors_name_the_tool_to_use_next(server: MCPServerProcess) -> Non
         await call("plan_edit", plan="hints", items=items)
         for item, tool in {"old": "plan_edit", "job": "plan_edit", "tpyo": "plan_show"}.items():
             assert tool in await call.error("task_claim", plan="hints", item=item)
+        await call("plan_edit", plan="hints", items={"a": {"after": "b"}, "b": {"after": "a"}})
+        assert "dependency-cycle" in await call.error("task_claim", plan="hints", item="a")
         assert "plan_show" in await call.error("task_claim", plan="hnits")
         assert "agent_list" in await call.error("message_send", to="nobody", body="hello")
 
@@ -122,3 +127,75 @@ async def test_a_dependency_under_another_name_is_pointed_to_after(
     async with server.connect("ada") as call:
         error = await call.error("plan_edit", plan="names", items={"b": {field: ["a"]}})
     assert "did you mean 'after'" in error
+
+
+async def test_no_edit_leaves_an_item_waiting_for_one_that_does_not_exist(
+    server: MCPServerProcess,
+) -> None:
+    """It could never be claimed. The order within an edit does not matter."""
+    async with server.connect("ada") as call:
+        await call("plan_edit", plan="order", items={"docs": {"after": "build"}, "build": {}})
+        for items in ({"new": {"after": ["biuld"]}}, {"docs": {"after": "x"}}, {"build": None}):
+            assert "would not be in" in await call.error("plan_edit", plan="order", items=items)
+        assert (await call("plan_show", plan="order"))["counts"] == {"todo": 2}
+        await call("plan_edit", plan="order", items={"build": None, "docs": {"after": None}})
+
+
+async def test_a_claim_is_given_back_without_using_an_attempt(server: MCPServerProcess) -> None:
+    """An agent that cannot do an item must not have to fail it. A repeat has no effect."""
+    async with server.connect("ada") as ada, server.connect("bob") as bob:
+        for one in ada, bob:
+            await one("agent_register")
+        await ada("plan_edit", plan="back", items={"a": {}})
+        token = (await ada("task_claim", plan="back"))["token"]
+        for unclear in ({}, {"release": True, "error": "x"}, {"release": True, "retry": False}):
+            assert "invalid-arguments" in await ada.error("task_fail", token=token, **unclear)
+        for _ in range(2):
+            assert await ada("task_fail", token=token, release=True) == {"state": "released"}
+        assert (await bob("task_claim", plan="back"))["attempt"] == 1
+
+
+async def test_a_long_error_or_solution_says_how_to_read_the_rest(
+    server: MCPServerProcess, client: Client
+) -> None:
+    """The end of a text is often what matters."""
+    text = "word " * 300 + "end"
+    client.memory.add_solution("the disk is full", text)
+    async with server.connect("ada") as call:
+        await call("agent_register")
+        await call("plan_edit", plan="long", items={"a": {}})
+        claim = await call("task_claim", plan="long")
+        found = await call("task_progress", token=claim["token"], blockers=["the disk is full"])
+        assert "[cut: memory_search with max_chars=" in found["solutions"][0]["content"]
+        client.tasks.claimed(claim["token"]).fail(text, delay=0)
+        claim = await call("task_claim", plan="long")
+        assert claim["last_error"].endswith("[cut: task_result with max_chars=1503 shows all]")
+        assert (await call("task_result", id=claim["id"], max_chars=1503))["last_error"] == text
+
+
+async def test_no_tool_enqueues_a_task_of_coordq_itself(server: MCPServerProcess) -> None:
+    """Every worker would run it, and trust its arguments."""
+    async with server.connect("ada") as call:
+        assert "coordq's own" in await call.error("task_enqueue", name="coordq.expand")
+        items = {"a": {"task": "coordq.expand"}}
+        edited = await call("plan_edit", plan="own", items=items, start=["a"])
+        assert edited["not_started"]["a"]["code"] == "invalid-name"
+
+
+@pytest.mark.long
+async def test_plans_tasks_and_messages_work_on_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    """Names decide the shards, so several of each reach all nodes."""
+    names = [f"name-{number}" for number in range(8)]
+    with MCPServerProcess(tmp_path, f"{cluster.url}?ns=mcp-{coordq.new_id()}&shards=4") as server:
+        async with server.connect() as call:
+            for name in names:
+                await call("agent_register", agent=name)
+                await call("plan_edit", plan=name, items={"a": {}})
+                await call("task_enqueue", name=name, unique=name)
+                for source in ({"plan": name}, {}):
+                    claim = await call("task_claim", agent=name, **source)
+                    await call("task_finish", token=claim["token"], result=name)
+                    assert (await call("task_result", id=claim["id"]))["result"] == name
+                await call("message_send", to=name, body=name)
+                pages = [(await call("message_read", agent=name))["messages"] for _ in range(2)]
+                assert [[one["body"] for one in page] for page in pages] == [[name], []]

@@ -9,16 +9,20 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import coordq
 from coordq import Client
+from coordq.work.flows.file.parser import parse_standalone
 from tests.interfaces.mcp.support import command, over_stdio
 from tests.pages import read_page
 from tests.proxy import LossyProxy
+from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.worker.process_tree import ProcessTree
 
@@ -184,18 +188,36 @@ async def test_what_a_cancelled_call_has_taken_is_given_back(
         assert (task.get().attempt, task.get().crashes) == (int(tool == "task_claim"), 0)
 
 
-async def test_acknowledged_messages_are_returned_although_redis_then_goes_away(
+async def test_messages_are_acknowledged_only_after_they_were_returned(
     client: Client, proxy: LossyProxy, namespace: str
 ) -> None:
-    """They are no longer in the mailbox, so an error in their place would lose them."""
-    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada", "--redis-timeout=1") as call:
+    """A cancel or an error between an acknowledgement and the answer would lose them."""
+    async with over_stdio(f"{proxy.url}?ns={namespace}", "--me=ada") as call:
         await call("agent_register")
         client.bus.publish("@ada", "only once")
-        leave_group = b"$1\r\n0\r\n$2\r\n1p\r\n$4\r\n@ada"  # a receive with the limit 0
-        proxy.drop_request(leave_group, times=10_000)
+        acknowledge = b"$1\r\na\r\n$4\r\n@ada"
+        proxy.drop_request(acknowledge, times=10_000)
 
         assert "only once" in str(await call("message_read", wait=50))
-        assert proxy.dropped
+        await asyncio.to_thread(proxy.wait_dropped)
+
+
+@pytest.mark.long
+async def test_an_agent_goes_on_when_another_client_of_its_name_exits(url: str) -> None:
+    """Users open a second window with the same configuration."""
+    async with over_stdio(url, "--me=ada") as call:
+        await call("agent_register", capabilities=["python"])
+        await call("task_enqueue", name="review", capabilities=["python"])
+        async with over_stdio(url, "--me=ada") as other:
+            await other("agent_register", capabilities=["python"])
+            await other("message_send", to="ada", body="first")
+            await other("message_send", to="ada", body="second")
+            assert "first" in str(await other("message_read", limit=1))
+            assert (await other("task_claim"))["claimed"]
+
+        assert (await call("task_claim"))["claimed"]
+        assert [one["body"] for one in (await call("message_read"))["messages"]] == ["second"]
+        assert [one["name"] for one in (await call("agent_list"))["agents"]] == ["ada"]
 
 
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
@@ -218,3 +240,27 @@ def test_the_example_of_the_guide_prints_what_the_guide_says(url: str) -> None:
         subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
         == output
     )
+
+
+async def test_the_tools_that_read_need_no_right_to_write_in_redis(
+    new_server: Callable[..., Server],
+) -> None:
+    """Nobody has copied the item's new status into the plan, and this server cannot either."""
+    redis = new_server()
+    redis.ask("ACL", "SETUSER", "viewer", "on", ">secret", "~*", "&*", "+@all", "-@write")
+    with coordq.connect(redis.url) as client:
+        with client.plans.open("p", me="ada") as plan:
+            plan.update({"a": {}, "b": {"task": "build"}})
+            claim, waiting = plan.claim("a"), plan.start("b")
+        assert claim
+        claim.finish("merged")
+        flow = client.flows.run(parse_standalone({"name": "f", "tasks": {"a": {}}}, "flow"))
+        client.memory.add("Fridays are busy.")
+
+    async with over_stdio(redis.url.replace("//", "//viewer:secret@"), "--read-only") as call:
+        assert (await call("plan_show", plan="p"))["counts"] == {"done": 1, "queued": 1}
+        assert (await call("plan_show", plan="p", item="a"))["outcome"]["result"] == "merged"
+        assert (await call("task_result", id=waiting.id))["state"] == "ready"
+        assert (await call("task_result", id=flow.id))["steps_left"] == 1
+        assert (await call("memory_search", query="Fridays"))["entries"]
+        assert await call("agent_list") == {"agents": [], "has_more": False}

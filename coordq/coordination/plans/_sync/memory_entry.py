@@ -5,19 +5,17 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final
 
-from coordq.base.untrusted_data import count_or_zero
 from coordq.coordination.memory.calls import SHARD, forget
-from coordq.coordination.memory.keys import memory_plan_snapshots
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.tiers.calls import tier_status
 from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
-from coordq.engine import keys
+from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 
 ITEMS_BYTES_MAX: Final = 256_000
@@ -68,30 +66,11 @@ def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
 
     The latest snapshot of each plan is forgotten last. Several callers may do this at once.
     """
-    key = memory_plan_snapshots(keys.root(engine.namespace, SHARD))
     status = engine.run(tier_status())
-    size = len(json.dumps(entry.data)) + _ENTRY_BYTES
-    new = f"{entry.id} {entry.data['plan']} {size}".encode()
-    last = engine.execute(SHARD, "ZRANGE", key, -1, -1, "WITHSCORES")
-    engine.execute(SHARD, "ZADD", key, float(last[1]) + 1 if last else 0, new)
-    rows = engine.execute(SHARD, "ZREVRANGE", key, 0, 2 * KEPT_MAX)
-    room = min(KEPT_BYTES, MEMORY_SHARE * status.limit_bytes or KEPT_BYTES)
-    for row in _surplus(rows, room):
-        engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))
-        engine.execute(SHARD, "ZREM", key, row)
-
-
-def _surplus(rows: list[bytes], room: float) -> Iterator[bytes]:
-    """The snapshots to forget. rows: the latest first, which always stays. room: in bytes."""
-    newer, ranked = Counter[bytes](), []
-    for row in rows:
-        plan, _, size = row.partition(b" ")[2].partition(b" ")
-        if newer[plan] < KEPT_PER_PLAN:
-            ranked.append((newer[plan], count_or_zero(size), row))
-        else:
-            yield row
-        newer[plan] += 1
-    for kept, (_, size_bytes, row) in enumerate(sorted(ranked, key=lambda one: one[0])):
-        room -= size_bytes
-        if kept and (room < 0 or kept >= KEPT_MAX):
-            yield row
+    room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
+    new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
+    args, surplus = (new, KEPT_PER_PLAN, KEPT_MAX, room), list[bytes]()
+    while surplus := engine.run(Call("plans/record_snapshot", SHARD, (*args, *surplus), list)):
+        for row in surplus:
+            engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))
+        args = ("", *args[1:])

@@ -24,7 +24,14 @@ from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S
-from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
+from coordq.errors import (
+    ClientClosed,
+    CoordqError,
+    ReadOnly,
+    RedisAccessDenied,
+    RedisFull,
+    RedisUnreachable,
+)
 
 R = TypeVar("R")
 BATCH_PAUSE_MAX_S: Final = 0.05
@@ -143,9 +150,12 @@ class Replicator:
 
     async def report_all(self) -> None:
         """Syncs, and stores every conflict that this replica has found."""
-        await self.sync()
-        with suppress(RedisFull):
+        try:
+            await self.sync()
             await self._step(self.steps.report_all)
+        except (ReadOnly, RedisFull, RedisAccessDenied):  # a reader does not depend on writes
+            if self.replica.unsent and not self.replica.only_follows_tasks:
+                raise
 
     async def trim(self) -> None:
         """Returns when this or another replica has trimmed the plan."""

@@ -59,6 +59,11 @@ class ItemRun:
         return self.name == CLAIM_TASK and not self.is_flow
 
     @property
+    def is_free(self) -> bool:
+        """Whether it stands for a claim that nobody holds, and that waits for no retry."""
+        return self.is_claim and self.status == "queued" and not self.due_ms
+
+    @property
     def is_final(self) -> bool:
         """Whether it can no longer change; one that failed can be retried while it has a record."""
         return self.status == "done" or not self.has_record

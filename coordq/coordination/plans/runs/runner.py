@@ -156,15 +156,19 @@ class ItemRuns:
 
     async def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
-        if run.status != "queued" or run.due_ms:
-            await self._engine.run(reclaim_expired(self.shard))
-            await self._engine.run(promote_due(self.shard))
+        if not run.is_free:
+            await self.requeue_due()
         nonce = uuid4().hex
         call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
         try:
             return HeldClaim(await self._engine.run(call), me, lease_ms)
         except (Conflict, TaskNotFound):
             return None
+
+    async def requeue_due(self) -> None:
+        """Makes the tasks ready whose lease has expired, or whose retry is due."""
+        await self._engine.run(reclaim_expired(self.shard))
+        await self._engine.run(promote_due(self.shard))
 
     async def detach(self, item: str) -> bool:
         """Forgets the run of an item, also one that cannot be read. Returns whether it had one."""

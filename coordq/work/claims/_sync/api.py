@@ -19,7 +19,14 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleClaim, TaskCancelled
 from coordq.work.claims._sync.claim_next import claim_next, from_token
 from coordq.work.claims.calls import ClaimStatus, renew_claim
-from coordq.work.claims.model import HeldClaim, check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.claims.model import (
+    PLAN_ITEMS_QUEUE,
+    HeldClaim,
+    check_lease,
+    claim_lost,
+    dump_result,
+    make_claimant,
+)
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
@@ -286,10 +293,15 @@ def claim_task(
 ) -> ClaimedTask | None:
     """Claims the most urgent task that fits, for `client.tasks.claim`."""
     claimant = make_claimant(me, **fit)
+    if PLAN_ITEMS_QUEUE in claimant.queues:  # only the plan knows what an item needs and waits for
+        raise InvalidOption(
+            f"The queue {PLAN_ITEMS_QUEUE!r} holds items of plans: claim them through their plan.",
+            option="queues",
+        )
     held = claim_next(client.engine, claimant, arguments.timeout("wait", wait))
     return None if held is None else ClaimedTask(client, held)
 
 
-def resume_claim(client: Client, token: str) -> ClaimedTask:
+def resume_claim(client: Client, token: str, me: str) -> ClaimedTask:
     """Returns the claimed task of a token, for `client.tasks.claimed`."""
-    return ClaimedTask(client, from_token(client.engine, token))
+    return ClaimedTask(client, from_token(client.engine, token, me))

@@ -217,8 +217,8 @@ def _run_flow_step(engine: Engine, step: Claim) -> Any:
     return made.result
 
 
-def from_token(engine: Engine, token: object) -> HeldClaim:
-    """Reads and renews the claim of a token. Raises InvalidOption, StaleClaim."""
+def from_token(engine: Engine, token: object, me: str) -> HeldClaim:
+    """Reads and renews the claim of a token. Raises InvalidOption, Refused, StaleClaim."""
     found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
     if found is None:
         raise InvalidOption(
@@ -228,7 +228,8 @@ def from_token(engine: Engine, token: object) -> HeldClaim:
     lease_ms = min(int(found[3] or LEASE_MS), LEASE_MAX_MS)
     status: ClaimStatus | None = None
     if shard_of(found[1]) < engine.shards:
-        status = engine.run(renew_claim(f"{found[1]}|{found[2]}", lease_ms, with_args=True))
+        key = f"{found[1]}|{found[2]}"
+        status = engine.run(renew_claim(key, lease_ms, with_args=True, me=me))
     if status is None:
         raise claim_lost(found[1])
     claim = with_inputs(engine, status.claim)

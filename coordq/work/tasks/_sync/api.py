@@ -418,15 +418,16 @@ class TasksAPI(APIBase):
             claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
         )
 
-    def claimed(self, token: str) -> ClaimedTask:
+    def claimed(self, token: str, *, me: str = "") -> ClaimedTask:
         """Returns a task that was claimed before, also by another process, and renews its lease.
 
         token: that of a claimed task, or the `key` of a claim by id.
+        me: if given, the claim of any other agent is refused, and its lease stays as it is.
 
-        Raises InvalidOption, StaleClaim.
+        Raises InvalidOption, Refused (permission-denied), StaleClaim.
         """
         resume = features.load_operation("resume_claim")
-        claimed: ClaimedTask = resume(self._client, token)
+        claimed: ClaimedTask = resume(self._client, token, check_is_text("me", me))
         return claimed
 
     # -- approvals and signals -----------------------------------------------------------------

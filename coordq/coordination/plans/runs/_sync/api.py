@@ -3,10 +3,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import datetime, timedelta
+from textwrap import shorten
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq.base import clock
@@ -33,6 +35,7 @@ from coordq.coordination.plans.runs.model import (
     ItemRun,
     ItemStart,
 )
+from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of
@@ -48,15 +51,19 @@ from coordq.errors import (
     Refused,
     UnrecognizedData,
     invalid_time,
+    suppress_errors,
 )
 from coordq.work.claims._sync.api import ClaimedTask
+from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE, make_claimant
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
+from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.calls.enqueue import EnqueueResult, check_replicated
 from coordq.work.tasks.options import DEFAULTS, to_unix_ms
+from coordq.work.tasks.spec import PRIORITIES
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
@@ -106,7 +113,7 @@ class PlanTasks(PlanView, APIBase):
         fields, run, start = self._prepare_start(item, again=again)
         if run and not start.replaces:
             return self._handle(run, EnqueueResult(run.id, created=False))
-        self._check_ready(fields, again=again)
+        self._check_ready(start.item, None, again=again)
         result = self._start_item(fields, flow, options, start)
         run = self._started_run(start.item, result)
         check_replicated([result])
@@ -114,9 +121,11 @@ class PlanTasks(PlanView, APIBase):
 
     def claim(
         self,
-        item: str | PlanItem,
+        item: str | PlanItem | EllipsisType = ...,
         /,
         *,
+        role: str = "",
+        capabilities: Collection[str] = (),
         lease: float | timedelta = CLAIM_LEASE_S,
         again: bool = False,
     ) -> ClaimedTask | None:
@@ -127,35 +136,52 @@ class PlanTasks(PlanView, APIBase):
         again.
 
         Args:
-            item: The item or its id.
+            item: The item or its id. By default, the most urgent one that is free and fits.
+            role: The role of the agent. An item fits if it names this role or none.
+            capabilities: Those of the agent. An item fits if it needs no others.
             lease: Seconds without a `beat` or `progress` after which the claim expires, from 0.1
                 to 12 hours. The default is 60.
-            again: Also claims an item that is done, failed or cancelled.
+            again: Also claims the given item if it is done, failed or cancelled.
 
         Returns:
-            The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`.
-            None if the item is claimed already, or waits for a retry.
+            The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`. Its
+            `args["item"]` is the id. None if the item is claimed or waits for a retry, or if none
+            was given and none is free.
 
         Raises:
-            Conflict: If the item has ended, or an item in its `after` is not done.
+            Conflict: If the item has ended, does not fit, or an item in its `after` is not done.
             InvalidInput: If the item has a task or flow (invalid-plan-edit).
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
         """
-        me = make_claimant(
-            self._replicator.steps.me, role="", capabilities=(), names=(), queues=(), lease=lease
-        )
+        fit = {"capabilities": capabilities, "names": (), "queues": (), "lease": lease}
+        me = make_claimant(self._replicator.steps.me, role=role, **fit)
+        if not isinstance(item, EllipsisType):
+            return self._claim_item(item, me, again=again)
+        if again:
+            raise InvalidOption("again=True needs an item: give its id.", option="again")
+        self._call(self._replicator.sync)
+        self._runs.requeue_due()
+        runs = self._follow()
+        with self._replica.lock:
+            free = [
+                (one.id, PRIORITIES.index(one.priority))
+                for one in self
+                if (runs[one.id].is_free if one.id in runs else one.status == "todo")
+                and not find_obstacle(self, one.id, (me.role, me.capabilities))
+            ]
+        for name, _ in sorted(free, key=lambda one: one[1]):
+            with suppress_errors(Conflict, "plan-item-not-found", "invalid-plan-edit"):  # changed
+                if task := self._claim_item(name, me, again=False):
+                    return task
+        return None
+
+    def _claim_item(self, item: str | PlanItem, me: Claimant, *, again: bool) -> ClaimedTask | None:
         fields, run, start = self._prepare_start(item, again=again)
         name = start.item
-        has_other_run = run and not (run.is_claim or start.replaces)
-        if has_other_run or fields["task"] is not None or fields["flow"] is not None:
-            raise InvalidInput(
-                f"Item {name!r} has a task or flow, so it cannot be claimed: call `start`, and "
-                "claim its task with `client.tasks.claim`.",
-                code="invalid-plan-edit",
-                item=name,
-            )
-        self._check_ready(fields, again=again)
+        if run and not (run.is_claim or start.replaces):
+            raise not_claimable(name)
+        self._check_ready(name, me, again=again)
         if run is None or start.replaces:
             options = DEFAULTS.merge(
                 queue=PLAN_ITEMS_QUEUE,
@@ -219,41 +245,29 @@ class PlanTasks(PlanView, APIBase):
         if flow is None and item["flow"] is None:
             options = {"estimate": item["estimate"] or 0, **options_of(item), **given}
             request = self._runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
+            check_not_reserved(item["task"])
             return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**{**options_of(item), **given})
         return self._runs.start_flow(
             start, flow_of(item, flow, given).plan(self._runs.shard), checked
         )
 
-    def _check_ready(self, item: Mapping[str, Any], *, again: bool) -> None:
-        """Raises unless work on an item, given as `to_dict()`, may begin."""
-        name, status, after = item["id"], item["status"], item["after"]
-        if status in ENDED_STATUSES and not again:
-            raise Conflict(
-                f"Item {name!r} has the status {status}: pass again=True to do it once more.",
-                item=name,
-                state=status,
+    def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
+        """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""
+        with self._replica.lock:
+            profile = (me.role, me.capabilities) if me else None
+            if (error := find_obstacle(self, name, profile, again=again)) is None:
+                return
+            cycles = dependency_cycles(self._replica.generation, [name])
+        cycle = next((one.kept for one in cycles if name in one.kept), None)
+        if cycle and "after" in error.facts:
+            raise Refused(
+                f"Item {name!r} cannot start, because the items {shorten(', '.join(cycle), 200)} "
+                "wait for each other: change the `after` of one of them.",
+                code="dependency-cycle",
+                path=cycle,
             )
-        if waiting := [one for one in after if one not in self or self[one].status != "done"]:
-            with self._replica.lock:
-                cycles = dependency_cycles(self._replica.generation, [name])
-            if cycle := next((one.kept for one in cycles if name in one.kept), None):
-                raise Refused(
-                    f"Item {name!r} cannot start, because the items {', '.join(cycle):.200} wait "
-                    "for each other: change the `after` of one of them.",
-                    code="dependency-cycle",
-                    path=cycle,
-                )
-            listed = ", ".join(
-                f"{one} ({self[one].status if one in self else 'not in the plan'})"
-                for one in waiting
-            )
-            raise Conflict(
-                f"Item {name!r} comes after {listed:.200}: start it when that is done, "
-                "or change its `after`.",
-                item=name,
-                after=waiting,
-            )
+        raise error
 
     def _handle(self, run: ItemRun, result: EnqueueResult) -> TaskHandle[Any] | FlowHandle:
         if run.is_flow:

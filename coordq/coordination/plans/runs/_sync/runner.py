@@ -153,15 +153,19 @@ class ItemRuns:
 
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
-        if run.status != "queued" or run.due_ms:
-            self._engine.run(reclaim_expired(self.shard))
-            self._engine.run(promote_due(self.shard))
+        if not run.is_free:
+            self.requeue_due()
         nonce = uuid4().hex
         call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
         try:
             return HeldClaim(self._engine.run(call), me, lease_ms)
         except (Conflict, TaskNotFound):
             return None
+
+    def requeue_due(self) -> None:
+        """Makes the tasks ready whose lease has expired, or whose retry is due."""
+        self._engine.run(reclaim_expired(self.shard))
+        self._engine.run(promote_due(self.shard))
 
     def detach(self, item: str) -> bool:
         """Forgets the run of an item, also one that cannot be read. Returns whether it had one."""

@@ -1,0 +1,47 @@
+"""Whether work on an item may begin: the one rule for `start`, `claim` and their explanations."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from textwrap import shorten
+
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.runs.model import ENDED_STATUSES
+from coordq.errors import Conflict, CoordqError, InvalidInput
+
+
+def waits_for(plan: PlanView, item: str) -> list[str]:
+    """The ids in the `after` of an item that are not done."""
+    return [one for one in plan[item].after if one not in plan or plan[one].status != "done"]
+
+
+def find_obstacle(
+    plan: PlanView, name: str, profile: tuple[str, Collection[str]] | None, *, again: bool = False
+) -> CoordqError | None:
+    """The error that prevents a claim with this role and capabilities, or, for None, a start."""
+    item, (role, capabilities) = plan[name], profile or ("", ())
+    if profile and not (item.task is item.flow is None):
+        return not_claimable(name)
+    if item.status in ENDED_STATUSES and not again:
+        text = f"has the status {item.status}: pass again=True to do it once more"
+        return Conflict(f"Item {name!r} {text}.", item=name, state=item.status)
+    if waiting := waits_for(plan, name):
+        named = (f"{o} ({plan[o].status if o in plan else 'not in the plan'})" for o in waiting)
+        text = f"comes after {shorten(', '.join(named), 200)}: wait for that, or change its `after`"
+        return Conflict(f"Item {name!r} {text}.", item=name, after=waiting)
+    needs = [] if item.role in {None, role} else [f"the role {item.role}"]
+    needs += [f"the capability {one}" for one in item.capabilities if one not in capabilities]
+    if profile and needs:
+        text = f"needs {' and '.join(needs)}: leave it to an agent that has this"
+        return Conflict(f"Item {name!r} {text}.", item=name)
+    return None
+
+
+def not_claimable(name: str) -> InvalidInput:
+    """The error for a claim of an item that workers run."""
+    return InvalidInput(
+        f"Item {name!r} has a task or flow, so it cannot be claimed: call `start`, and claim its "
+        "task with `client.tasks.claim`.",
+        code="invalid-plan-edit",
+        item=name,
+    )

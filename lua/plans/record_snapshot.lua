@@ -1,0 +1,40 @@
+--[[
+plans/record_snapshot: adds a snapshot to the list of those in the memory, and names those that no longer fit; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  row       "<entry> <plan> <bytes>" of the new snapshot; "" for none
+ARGV[2]  per_plan  how many snapshots of one plan are kept
+ARGV[3]  kept_max  how many are kept in all
+ARGV[4]  room      bytes that all may take
+ARGV[5...]         rows whose entries the caller has forgotten
+
+Returns  {row, ...}  at most 100; the caller forgets their entries, and calls again
+
+A row stays until its entry is forgotten, so the next caller completes the work of one that died. The latest snapshot
+always stays, and the latest of each plan goes last.
+]]
+local key, SURPLUS_MAX = KEYS[1] .. 'memory:plan-snapshots', 100
+local per_plan, kept_max, room = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
+for at = 5, #ARGV do redis.call('ZREM', key, ARGV[at]) end
+if ARGV[1] ~= '' then
+  local last = tonumber(redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2] or 0) or 0
+  redis.call('ZADD', key, 'NX', string.format('%.0f', last + 1), ARGV[1])
+end
+
+-- by_rank[1] has the latest snapshot of each plan, by_rank[2] the one before it, and so on
+local by_rank, counts, surplus, kept = {}, {}, {}, 0
+for _, row in ipairs(redis.call('ZREVRANGE', key, 0, 2 * kept_max)) do
+  local plan = string.match(row, ' (%S+)') or ''
+  local rank = (counts[plan] or 0) + 1
+  counts[plan], by_rank[rank] = rank, by_rank[rank] or {}
+  table.insert(by_rank[rank], row)
+end
+for rank, rows in ipairs(by_rank) do
+  for _, row in ipairs(rows) do
+    room, kept = room - tonumber(string.match(row, ' (%d+)$') or 0), kept + 1
+    if kept > 1 and (rank > per_plan or kept > kept_max or room < 0) then table.insert(surplus, row) end
+    if #surplus == SURPLUS_MAX then return surplus end
+  end
+end
+return surplus
