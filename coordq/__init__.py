@@ -102,6 +102,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff as Backoff
     from coordq.work.tasks.calls.approvals_and_signals import Approval as Approval
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget as Budget
     from coordq.work.tasks.calls.steps import StepRecord as StepRecord
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
     from coordq.work.tasks.control_exceptions import Reject as Reject
@@ -192,6 +193,7 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
+    "Budget": "coordq.work.tasks.calls.budgets",
     "StepRecord": "coordq.work.tasks.calls.steps",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",

@@ -253,6 +253,10 @@ class ApprovalRejected(CoordqError):
     """A person rejected the approval that a handler waits for. Facts: by, note."""
 
 
+class BudgetExceeded(CoordqError):
+    """A task and its descendants have spent their budget. Facts: id, cap, spent."""
+
+
 class TaskCancelled(CoordqError):
     """The awaited task was cancelled. Enqueue it again if it is still needed."""
 

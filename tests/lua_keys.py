@@ -99,6 +99,7 @@ LUA_KEYS = {
     ),
     "bus:version": "A counter of changes of groups and capacities: STRING.",
     "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
+    "budget:<task_id>": "What a task has spent, and its budget: HASH, see lua/lib/budget.lua.",
     "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
     "checkpoint:<task_id>": (
         "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."
@@ -152,9 +153,6 @@ LUA_KEYS = {
     "memory:nonces": "Recent calls to the memory, so that a repeat has no effect: ZSET, capped.",
     "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
     "meta": "The layout of the namespace: HASH, shard 0 only.",
-    "needed-by:<task_id>": (
-        "Tasks for which the record of a task is kept: ZSET, see lua/lib/retention.lua."
-    ),
     "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua.",
     "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
     "outbox-numbers": (
@@ -208,9 +206,6 @@ LUA_KEYS = {
     ),
     "slots:<slot>": (
         "Tasks that hold a slot of a limit: ZSET of ids, score = birth in milliseconds."
-    ),
-    "spawned:<task_id>": (
-        "The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."
     ),
     "spawner:<name>": "The worker groups of such a fleet: STRING, JSON, expires; shard 0 only.",
     "spawners": (

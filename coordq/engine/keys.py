@@ -128,6 +128,16 @@ def mailbox(root: str, name: str) -> str:
     return f"{root}mailbox:{name}"
 
 
+def spawned(root: str, task_id: str) -> str:
+    """The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."""
+    return f"{root}spawned:{task_id}"
+
+
+def needed_by(root: str, task_id: str) -> str:
+    """The tasks that need the record of a task: ZSET, see lua/lib/retention.lua."""
+    return f"{root}needed-by:{task_id}"
+
+
 def log(root: str, task_id: str) -> str:
     """A task's log lines: LIST, capped, expires."""
     return f"{root}log:{task_id}"

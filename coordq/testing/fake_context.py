@@ -150,6 +150,12 @@ class _Recorder:
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         self.steps.append((step.key, read_json(step.body)))
 
+    async def book_spending(self, claim: Any, /) -> None:
+        """Do nothing: the context keeps the sum itself."""
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Do nothing: it has no budget."""
+
     def cancel_branches(self, claim: Any, /) -> None:
         """Do nothing: the test gets the exception."""
 

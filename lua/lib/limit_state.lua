@@ -20,7 +20,7 @@ A task that waits for a limit is still ready: state, counters and version are as
 member l<slot> says when to look at a slot again; the end of a task that holds a slot lets the next one start
 at once. Flags of a record: h it holds slots, g it has paid rate and budget. Both survive a crash, so recovery
 waits for no limit. But h is kept for a minute only, until the due member h<id>, so that a task which nobody
-starts does not hold up others.
+starts does not hold up others. Flag i: it has reported what it spends, so its declared cost no longer counts.
 
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
@@ -33,6 +33,7 @@ local function get_limits()
   local STRICT, FOR_EVER = 35184372088832, 9007199254740992
   local definitions, pauses, any_pause, limits = {}, {}, nil, { FOR_EVER = FOR_EVER }
   limits_module = limits
+--- @include lib/budget
   limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 
   local function key(kind, slot) return KEYS[1] .. kind .. slot end
@@ -102,7 +103,7 @@ local function get_limits()
 
   function limits.count_held(slot) return read_or_nil('ZCARD', key('slots:', slot)) or 0 end
 
-  function limits.cost_of(task) return tonumber(option(task, 'C') or '1') end
+  function limits.cost_of(task) return limits.has_flag(task, 'i') and 0 or tonumber(option(task, 'C') or '1') end
 
   function limits.units_spent(slot) return tonumber(read_or_nil('GET', key('spent:', slot)) or '0') or 0 end
 
@@ -118,7 +119,7 @@ local function get_limits()
   function limits.spend(slot, limit, units)
     if units == 0 then return end
     -- INCRBYFLOAT makes Redis 6.2 write behind its arguments when the script had a longer command before
-    local spent = string.gsub(string.format('%.6f', limits.units_spent(slot) + units), '%.?0+$', '')
+    local spent = string.gsub(string.format('%.6f', math.max(0, limits.units_spent(slot) + units)), '%.?0+$', '')
     redis.call('SET', key('spent:', slot), spent, 'PXAT', string.format('%.0f', limits.period_end(limit)))
   end
 
@@ -357,7 +358,7 @@ local function get_limits()
     limits.wake(slot)
   end
 
-  -- extra: how much more a run cost than it had declared; less only counts within the same period.
+  -- extra: units to book. Negative ones give back what was charged at started_ms, but only within the same period.
   function limits.correct_spent(slot, extra, started_ms)
     local limit = limits.get(slot)
     if not limit or limit.budget == 0 then return end
@@ -369,16 +370,36 @@ local function get_limits()
     if extra < 0 and same then limits.wake(slot) end
   end
 
-  -- Replaces the declared cost of a run by its real one.
-  function limits.correct_cost(task, units)
+  local function has_budget(task)
     for _, slot in ipairs(limits.slots_of(task)) do
-      limits.correct_spent(slot, units - limits.cost_of(task), tonumber(task.since))
+      if (limits.get(slot) or { budget = 0 }).budget > 0 then return true end
     end
+    return false
+  end
+
+  -- Books what a run has spent so far. The first report of a task replaces the declared cost that it has paid.
+  -- The caller writes the record.
+  function limits.book(task, fence, total)
+    if not has_budget(task) then return end
+    local units, refund = raise_total(task, fence, total), limits.has_flag(task, 'g') and limits.cost_of(task) or 0
+    local paid_ms = refund > 0 and (budget_field(task, 'paid') or tonumber(task.since))
+    add_flag(task, 'i')
+    for _, slot in ipairs(limits.slots_of(task)) do
+      if units > 0 then limits.correct_spent(slot, units, now) end
+      if paid_ms then limits.correct_spent(slot, -refund, paid_ms) end
+    end
+  end
+
+  -- A run ends, and the next one does not pay again: notes the period to which a later report gives the cost back.
+  function limits.keep_paid(task)
+    if not limits.has_flag(task, 'g') or limits.has_flag(task, 'i') or not has_budget(task) then return end
+    if not budget_field(task, 'paid') then set_budget_field(task, 'paid', tonumber(task.since)) end
   end
 
   -- Releases the slots of a claim that has ended. keep_paid: the task will run again at no further cost.
   function limits.release(task, keep_paid)
     local held = limits.has_flag(task, 'h')
+    if not keep_paid and limits.has_flag(task, 'w') then redis.pcall('HDEL', key('budget:', task.id), 'paid') end
     local flags = string.gsub(task.flags, keep_paid and 'h' or '[hg]', '')
     task.flags = flags == '' and '-' or flags
     if not held then return end
@@ -408,9 +429,11 @@ local function get_limits()
   -- Ends a claim. kind: the letter of its outcome, or "<letter> <units>" with its real cost. body: for k the
   -- slot to pause. Returns the letter of what happens to the task.
   function limits.end_claim(task, kind, delay_ms, body)
-    if #kind > 1 and limits.has_flag(task, 'g') then limits.correct_cost(task, tonumber(string.sub(kind, 3))) end
+    if #kind > 1 then limits.book(task, task.fence, tonumber(string.sub(kind, 3))) end
     kind = string.sub(kind, 1, 1)
-    limits.release(task, kind == 'l' or kind == 'p' or kind == 'h')
+    local keep_paid = kind == 'l' or kind == 'p' or kind == 'h'
+    if keep_paid then limits.keep_paid(task) end
+    limits.release(task, keep_paid)
     if kind ~= 'k' then return kind end
     limits.pause(body, now + delay_ms)
     limits.shared().spread_pause(body, now + delay_ms)

@@ -14,6 +14,7 @@ local function release_claim(task, what, crashed)
   task.attempt = math.max(0, task.attempt - 1)
   if crashed then task.crashes = task.crashes + 1 end
   local fence, worker = task.fence, task.worker
+  if string.find(task.flags, 'g', 1, true) then get_limits().keep_paid(task) end
   if what == 'released' and string.find(task.flags, '[hg]') then get_limits().release(task, true) end
   task.fence = '0'
   if end_if_cancelled(task, 'cancelled while it ran on ' .. worker) then return end

@@ -6,7 +6,8 @@ the child's id, a (attached) or d (detached), and a digest of the child's name a
 that another task with the child's unique key is an error, and does not count as the child.
 
 HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives as long as the parent's
-record, whatever becomes of the children: see lib/retention.
+record, whatever becomes of the children: see lib/retention. A child needs the tasks whose budgets it counts against
+(option N), so these stay for as long as it can run.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard it checks the claim,
 notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the child's shard it makes the child. There
@@ -38,7 +39,7 @@ local function continue_child(old)
   local child = load_record(old.id) or old
   if child ~= old then
     child.version = child.version + old.version
-    for letter in string.gmatch(old.flags, '[srdt]') do add_flag(child, letter) end
+    for letter in string.gmatch(old.flags, '[srdtiw]') do add_flag(child, letter) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
 end
@@ -74,6 +75,7 @@ local function spawn_child(request, create)
     child.since = now
     redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
   end
+  for owner in string.gmatch(child and option(child, 'N') or '', '[^,]+') do get_retention().need(child, owner, false) end
   -- read again: it has a new flag if the child waits for it
   get_retention().need(load_record(parent_id) or parent, mode == 'a' and (holder or id), not holder)
   return reply

@@ -12,7 +12,7 @@ ARGV[6]  served    as in tasks/claim
 ARGV[7...]         outcomes, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
                    p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
-                   "<kind> <units>": the real cost of the run
+                   "<kind> <units>": all that the run has spent, see limits/spend
          member    "id|fence": the claim
          delay_ms  for t, z, k and h; for p its timeout, 0 for none
          body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see

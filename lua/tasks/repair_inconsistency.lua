@@ -60,6 +60,7 @@ local repairs = {
   ripple = repair_edge_progress, waiting = repair_waiting_entry, flow = repair_flow,
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
+  budget = repair_leftover('budget:', 'spending of a missing task'),
   steps = repair_leftover('steps:', 'steps of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'), needs = repair_needs,

@@ -7,6 +7,7 @@ ARGV[1]  member    "id|fence": the claim; a step of any other is refused
 ARGV[2]  step      what identifies the step within its task
 ARGV[3]  text      a line of facts, and then the result; only clients read it
 ARGV[4]  most      how many steps a task may have
+ARGV[5]  total     as in limits/spend; "" when there is nothing to book
 
 Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 the task has `most` steps already
 
@@ -14,6 +15,10 @@ HASH steps:<id> has two fields for each step: <n>, its text, where n counts from
 k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see lib/retention.
 ]]
 --- @include lib/record
+if ARGV[5] ~= '' then
+--- @include lib/book_spending
+  book_spending(ARGV[1], tonumber(ARGV[5]))
+end
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
 -- first, as Redis allows it at maxmemory: the work is paid for, and running tasks must be able to finish
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -162,6 +162,29 @@ def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> No
     assert "running" in shell("retry", handle.id).stdout
 
 
+def test_show_and_retry_a_task_that_its_budget_has_stopped(shell: Shell, client: Client) -> None:
+    """The error names the command that lets the task go on."""
+    agent = Agent("spender")
+
+    @agent.task
+    async def spend(ctx: Context) -> None:
+        for _ in range(2):
+            await ctx.step("pay", ctx.spend, 1500)
+
+    task_id = shell.line("enqueue", "spend", "--budget", "1000")
+    run_burst(client, agent)
+    shown = shell("show", task_id).stdout
+    assert "1,500 of 1,000 units spent" in shown
+    assert f"coordq retry {task_id} --budget" in shown
+
+    shell("retry", task_id, "--budget", "5000")
+    run_burst(client, agent)
+
+    task = shell.json("show", task_id)
+    assert task["state"] == "succeeded"
+    assert task["budgets"] == [{"task_id": task_id, "cap": 5000, "spent": 3000}]
+
+
 shop = Agent("shop")
 
 

@@ -7,6 +7,7 @@ checks, because a thread cannot be stopped from outside.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
@@ -31,6 +32,7 @@ else:  # a default needs Python 3.13, and only type checkers read it
     ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
+_SPENDING: Final = threading.Lock()
 _NO_PROGRESS: Final = Progress(0)
 _NO_HEADERS: Final[Mapping[str, str]] = {}
 
@@ -74,6 +76,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
 
     __slots__ = (
         "_client",
+        "_on_spend",
         "_progress",
         "_provider",
         "_reporter",
@@ -98,6 +101,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         unavailable_reason: str = "",
         asynchronous: bool = True,
         max_attempts: int = 0,
+        on_spend: Callable[[Any, float], None] | None = None,
     ) -> None:
         self.agent = agent
         self.persona = persona
@@ -107,6 +111,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """After so many failed attempts the task becomes a dead letter."""
         self._claim = claim
         self._reporter = reporter
+        self._on_spend = on_spend
         self._provider = client_provider
         self._asynchronous = asynchronous
         self._backend = backend
@@ -265,17 +270,25 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         return self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
 
     def spend(self, units: float) -> None:
-        """Report the cost of this run, in units of budgets (tokens, cents); calls add up.
+        """Report units (tokens, cents) that were spent, for the budgets of the task and its limits.
 
-        When the run ends, in whatever way, the sum replaces the cost that the task declared. Raises
-        InvalidInput (invalid-limit) if it is not a valid amount.
+        It does not block. The first report replaces the cost that the task declared. Call it inside
+        the step that spent the units: outside a step it counts again in each run. The tasks of a
+        batch share the units equally. Raises InvalidInput (invalid-limit) for an invalid amount.
         """
         from coordq.work.limits.model import check_units
 
-        total = (self.spent or 0.0) + check_units("spend", units)
-        self.spent = check_units("spend", total)
-        if step := self._step:
-            step.cost += units
+        units = check_units("spend", units)
+        if self._tasks:
+            for task in self._tasks:
+                task.spend(units / len(self._tasks))
+            return
+        with _SPENDING:
+            self.spent = check_units("spend", (self.spent or 0.0) + units)
+            if step := self._step:
+                step.cost += units
+            if self._on_spend is not None:
+                self._on_spend(self._claim, self.spent)
 
     def log(self, text: object) -> None:
         """Add a line, at most 8,192 characters, to the task's log, which keeps the latest ones."""

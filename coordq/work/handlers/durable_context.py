@@ -82,6 +82,12 @@ class ContextBackendProtocol(Protocol):
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         """Store a step; if the claim is lost, the run is stopped."""
 
+    async def book_spending(self, claim: Any, /) -> None:
+        """Book now what the run has reported with `spend`."""
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Raise BudgetExceeded if a budget of the task is used up."""
+
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancel what a suspended handler still awaits beside the caller."""
 
@@ -193,7 +199,8 @@ class DurableContext:
             *args: passed to `fn`; they are not stored.
             **kwargs: likewise.
 
-        Raises what `fn` raises, InvalidInput (ambiguous-key, result-not-json), PayloadTooLarge.
+        Raises what `fn` raises, InvalidInput (ambiguous-key, result-not-json), PayloadTooLarge,
+        BudgetExceeded.
         """
         if not isinstance(key, str) or not key or not callable(fn):
             raise InvalidInput(
@@ -243,7 +250,8 @@ class DurableContext:
         It is made once, however often and however late this task runs again. Its
         result is kept while this task can run again, and at least for a day (option result_ttl).
         It is cancelled with this task. In a flow it becomes a part of the flow, which ends only
-        after it. Make all tasks that belong together before you wait for them.
+        after it. Make all tasks that belong together before you wait for them. It inherits the
+        tenant and the budgets of this task, and is refused with BudgetExceeded if one is used up.
 
         Args:
             task: its name, or its function.

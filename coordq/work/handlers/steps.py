@@ -139,7 +139,8 @@ class Steps:
             raise self._waits.suspended_by or asyncio.CancelledError
         self._running.add(step)
         try:
-            body = await self._stored_result(step)
+            if (body := await self._stored_result(step)) is None:
+                await self._backend.check_budget(self._claim, f"Step {step.key!r}")
         except BaseException:
             await self._end(step, None)
             raise
@@ -172,6 +173,8 @@ class Steps:
                 self._waits.completed(f"step {step.name}")
                 if step.parent and self._stored is not None:  # for a retry of the parent
                     self._stored[step.id] = stored
+            elif step.cost:
+                await self._backend.book_spending(self._claim)
         finally:
             self._leave(step)
 

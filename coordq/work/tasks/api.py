@@ -22,7 +22,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
-from coordq.work.tasks import arguments, operations
+from coordq.work.tasks import arguments, budgets, operations
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.claims.api import AsyncClaimedTask
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.calls.steps import StepRecord
 
 R = TypeVar("R")
@@ -294,6 +295,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         return await operations.get_children(self._engine, queries.check_task_id(task_id))
 
+    async def budgets(self, task_id: str) -> builtins.list[Budget]:
+        """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
+        return await budgets.get_budgets(self._engine, await self.get(task_id))
+
     async def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
         shard = shard_of(queries.check_task_id(task_id))
@@ -341,12 +346,17 @@ class AsyncTasksAPI(AsyncAPIBase):
                 await flush_outboxes(self._engine, shard_of(task_id))
         return cancellation
 
-    async def retry(self, task_id: str) -> Task:
+    async def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
 
         A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+
+        budget: a new cap for the task's budget, in any state of the task. Descendants that a budget
+            has stopped are retried too. Raises InvalidOption if the task has no budget of its own.
         """
         queries.check_task_id(task_id)
+        if budget is not None:
+            await budgets.set_budget(self._engine, await self.get(task_id), budget)
         (answer,) = await requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
@@ -359,7 +369,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                     flow=flow.name,
                 )
             raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
-        if answer != "ok":
+        if answer != "ok" and budget is None:
             raise Conflict(
                 f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
                 "retried.",

@@ -15,7 +15,7 @@ from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import is_number, whole
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
-from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
+from coordq.work.limits.model import UNIQUE_KEY_LIMIT, check_limits, check_units, encode_limit_name
 from coordq.work.tasks.spec import PRIORITIES, TaskSpec, write_headers, write_spec
 
 if TYPE_CHECKING:
@@ -105,7 +105,11 @@ class TaskOptions:
     cost: float = 1
     """Units that it takes from budgets, until ctx.spend reports the real number."""
     tenant: str | None = None
-    """On whose behalf it runs: tenants share a queue by weight."""
+    """On whose behalf it runs: tenants share a queue by weight. A spawned task has the tenant of
+    its parent by default."""
+    budget: float | None = None
+    """Units that it and all its descendants may spend, see ctx.spend. After that their steps and
+    spawns raise BudgetExceeded. The budgets of its ancestors apply as well."""
 
     def __post_init__(self) -> None:
         _check(self)
@@ -186,6 +190,8 @@ def _check(options: TaskOptions) -> None:
     _check_headers(options.headers)
     if options.limits != () or options.cost != 1 or options.cost is True:
         check_limits(options.limits, options.cost)
+    if options.budget is not None:
+        check_units("budget", options.budget)
 
 
 def _check_times(options: TaskOptions) -> None:
@@ -315,10 +321,13 @@ class TaskTemplate:
     batch_key: BatchKey = (False, False)
     """Tasks are sent in one call only if this is equal: (durable, force)."""
 
-    def for_child_of(self, parent: str) -> TaskTemplate:
-        """A copy for a task that `parent` spawns."""
-        spec = replace(self.spec, parent=parent)
-        return replace(self, spec=spec, spec_line=f"{self.spec_line} S={parent}")
+    def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
+        """A copy for a task that `parent` spawns. inherits: the parent's spec."""
+        tenant, owners = self.spec.tenant or inherits.tenant, inherits.budget_owners(parent)
+        spec = replace(self.spec, parent=parent, tenant=tenant, inherited_budgets=owners)
+        line = self.spec_line + ("" if tenant == self.spec.tenant else f" T={tenant}")
+        line += f" N={','.join(owners)}" if owners else ""
+        return replace(self, spec=spec, spec_line=f"{line} S={parent}")
 
     def line_with_trace(self) -> str:
         """`spec_line` with the current trace context, unless its headers have one."""
@@ -375,6 +384,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         tenant=options.tenant or "",
         limits=_limit_slots(options, unique),
         cost=float(options.cost),
+        budget=options.budget,
     )
     delay = f"@{to_unix_ms(options.at)}" if options.at is not None else str(_ms(options.delay))
     return TaskTemplate(

@@ -10,6 +10,7 @@
     c schedule@occurrence in ms; the occurrence is 0 for a run by hand
     K crashes after which it is a dead letter
     T tenant              l limit[:key],...         C cost in units
+    M its budget in units                           N ancestors whose budgets it counts against
     f flow                e edges, see lua/lib/edge_rules.lua
     k its fallback task   a the task whose fallback it is
     D delay after its parents, ms
@@ -30,6 +31,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
+from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
@@ -79,6 +81,10 @@ class TaskSpec:
     """The limits that it names itself; keys are percent-encoded."""
     cost: float = 1
     """Units that it takes from budgets."""
+    budget: float | None = None
+    """The budget that it was enqueued with; see `client.tasks.budgets` for the current one."""
+    inherited_budgets: tuple[str, ...] = ()
+    """Ids of the ancestors whose budgets it counts against, the outermost first."""
     flow: str = ""
     """The id of its flow."""
     edges: tuple[str, ...] = ()
@@ -100,6 +106,10 @@ class TaskSpec:
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
     parent: str = ""
     """The id of the task that spawned it."""
+
+    def budget_owners(self, task_id: str) -> tuple[str, ...]:
+        """Ids of all tasks whose budgets the task with this spec counts against."""
+        return self.inherited_budgets + (() if self.budget is None else (task_id,))
 
     @property
     def route(self) -> str:
@@ -144,6 +154,8 @@ def write_spec(spec: TaskSpec) -> str:
         "T": spec.tenant,
         "l": ",".join(spec.limits),
         "C": "" if spec.cost == 1 else format_decimal(spec.cost),
+        "M": "" if spec.budget is None else format_decimal(spec.budget),
+        "N": ",".join(spec.inherited_budgets),
         "f": spec.flow,
         "e": ",".join(spec.edges),
         "k": spec.fallback,
@@ -195,6 +207,8 @@ def _parse(line: bytes) -> TaskSpec:
         tenant=options.get("T", ""),
         limits=tuple(filter(None, options.get("l", "").split(","))),
         cost=check_shape(float(options["C"]), float) if "C" in options else 1.0,
+        budget=check_shape(float(options["M"]), float) if "M" in options else None,
+        inherited_budgets=tuple(filter(is_id, options.get("N", "").split(","))),
         flow=options.get("f", ""),
         edges=tuple(filter(None, options.get("e", "").split(","))),
         fallback=options.get("k", ""),

@@ -6,7 +6,7 @@ from typing import Any
 
 from coordq.engine.call import Call
 from coordq.work.limits import calls, model
-from coordq.work.tasks.calls import claim, finish
+from coordq.work.tasks.calls import budgets, claim, finish
 from coordq.work.tasks.calls import enqueue as ordering
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.consistency.lost_reply_cases import Check, case
@@ -117,6 +117,30 @@ def finish_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     outcome = TaskOutcome("succeeded", held.id, held.fence, b"1", units=50)
     return finish.finish(0, [outcome], claim_request()), check
+
+
+@case
+def spend_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The units are booked once, and the declared cost is given back once."""
+    allow(shard, "openai", budget="1000/365days")
+    enqueue_limited(shard, 2, "openai", cost=100)
+    held, _ = shard.claim(2).claims
+
+    def check(_: Any) -> None:
+        assert get_limit(shard, "openai").spent == 130
+
+    return budgets.spend(held.key, 30), check
+
+
+@case
+def spend_from_a_budget(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The units are booked once."""
+    task_id = shard.enqueue(budget=100)
+
+    def check(budget: Any) -> None:
+        assert budget == budgets.Budget(task_id, 100, 30)
+
+    return budgets.update_budget(task_id, shard.claim_only().key, 30), check
 
 
 @case

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.engine import keys
 from coordq.errors import Conflict
 from coordq.work.limits import calls
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -357,6 +358,24 @@ def test_reported_costs_replace_declared_ones(shard: ShardClient) -> None:
     assert get_limit(shard, "llm").spent == 92.5
     shard.finish(TaskOutcome("retry", second.id, second.fence, b"{}", 60_000, units=100))
     assert get_limit(shard, "llm").spent == 112.5
+
+
+@pytest.mark.parametrize(("paid_days_ago", "expected"), [(0, 110), (400, 210)])
+def test_a_declared_cost_is_given_back_only_to_the_period_that_was_charged(
+    shard: ShardClient, paid_days_ago: int, expected: int
+) -> None:
+    """A task may wait into the next period before it first reports a cost."""
+    set_limit(shard, "llm", budget="1000/365days")
+    enqueue_limited(shard, 2, "llm", cost=100)
+    held, _ = shard.claim(2).claims
+    shard.finish(TaskOutcome("release", held.id, held.fence))
+    key = f"{keys.root(shard.engine.namespace, 0)}budget:{held.id}"
+    paid_ms = float(shard.engine.execute(0, "HGET", key, "paid"))
+    shard.engine.execute(0, "HSET", key, "paid", paid_ms - paid_days_ago * 86_400_000)
+
+    shard.finish(TaskOutcome("succeeded", held.id, shard.claim_only().fence, b"1", units=10))
+
+    assert get_limit(shard, "llm").spent == expected
 
 
 def test_a_task_above_the_budget_starts_in_a_new_period(shard: ShardClient) -> None:

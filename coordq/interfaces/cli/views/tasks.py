@@ -32,6 +32,7 @@ from coordq.work.tasks.progress import read_progress
 if TYPE_CHECKING:
     from coordq.work.tasks.audit.calls import AuditFinding
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.calls.steps import StepRecord
     from coordq.work.tasks.events.model import Event
     from coordq.work.tasks.model import Task
@@ -130,6 +131,12 @@ def print_approval(request: ApprovalRequest) -> None:
     print_fields((name, text) for name, text in fields.items() if text)
     if request.proposal is not None:
         print_block("proposal", value_text(request.proposal))
+
+
+def budget_line(budget: Budget, task_id: str) -> str:
+    """`300 of 500 units spent`, and whose budget it is, unless it is that of the task."""
+    owner = "" if budget.task_id == task_id else f" (budget of task {budget.task_id})"
+    return f"{budget.spent:,.15g} of {budget.cap:,.15g} units spent{owner}"
 
 
 def step_line(step: StepRecord) -> str:

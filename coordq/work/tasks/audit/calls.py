@@ -37,6 +37,7 @@ _KINDS_BY_PREFIX: Final = {
     "slots:": "slot",
     "limit-waiting:": "park",
     "checkpoint:": "saved",
+    "budget:": "budget",
     "steps:": "steps",
     "pending-parents:": "need",
     "children:": "children",

@@ -56,8 +56,11 @@ class StoredStep(NamedTuple):
         return StepRecord(*self[:5], read_json(body))
 
 
-def store_step(claim_key: str, step: StoredStep) -> Call[bool]:
-    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge."""
+def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
+    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge.
+
+    total: what the run has spent so far, to be booked first.
+    """
 
     def read(reply: Any) -> bool:
         if reply < 0:
@@ -68,7 +71,7 @@ def store_step(claim_key: str, step: StoredStep) -> Call[bool]:
         return bool(reply)
 
     text = json.dumps(step[:-1]).encode() + b"\n" + step.body
-    args = claim_key, json.dumps(step.id), text, STEPS_MAX
+    args = claim_key, json.dumps(step.id), text, STEPS_MAX, "" if total is None else total
     return Call("tasks/store_step", shard_of(claim_key), args, read)
 
 

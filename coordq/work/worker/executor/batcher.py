@@ -190,10 +190,6 @@ class TaskBatcher:
             return [BatchItemResult(error=own)] * len(items)
         except BaseException as error:  # noqa: BLE001 - it is reported for the tasks
             return [BatchItemResult(error=error, phase=run.phase)] * len(items)
-        finally:
-            if ctx.spent is not None:  # shared equally, since nobody knows by which of them
-                for task in tasks:
-                    task.spend(ctx.spent / len(tasks))
 
 
 def _split_result(task: str, value: Any, amount: int) -> list[BatchItemResult]:

@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.errors import (
+    BudgetExceeded,
     CoordqError,
     InvalidOption,
     PayloadTooLarge,
@@ -35,7 +37,7 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
-from coordq.work.tasks.calls.steps import StoredStep, store_step
+from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.result_refs import ParentOutcome
@@ -44,6 +46,7 @@ from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.execution import SUSPENDED
 from coordq.work.worker.executor.input_loader import read_records
+from coordq.work.worker.executor.spending import SpendingRecorder
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
@@ -77,6 +80,8 @@ class ContextBackend:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._pid = os.getpid()
+        self.spending = SpendingRecorder(lambda: self._engine)
+        self.book_spending, self.check_budget = self.spending.try_to_book, self.spending.check
 
     @cached_property
     def _engine(self) -> AsyncEngine:
@@ -110,7 +115,7 @@ class ContextBackend:
             )
         while True:
             try:
-                if await self._engine.run(store_step(claim.key, step)):
+                if await self.spending.book(claim, step):
                     return
                 await self._lost(claim)
             except RedisUnreachable:  # giving up would mean to pay for the step again
@@ -122,6 +127,13 @@ class ContextBackend:
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
+        try:
+            await self.check_budget(claim, f"Task {child.key!r}")
+        except BudgetExceeded:
+            shard = shard_of(claim.id)
+            spawned = keys.spawned(keys.root(self._engine.namespace, shard), claim.id)
+            if not await self._engine.execute(shard, "HEXISTS", spawned, f"k:{child.key}"):
+                raise
         if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
@@ -155,23 +167,29 @@ class ContextBackend:
                     "key. Call ctx.wait_for first, and then spawn.",
                     option="unique",
                 )
-            order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+            template = order.template.for_child_of(claim.id, claim.spec)
+            order = order._replace(id=task_id, template=template)
             call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
         task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+        order = order._replace(
+            id=task_id, template=order.template.for_child_of(claim.id, claim.spec)
+        )
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
-            await self._flush_outbox(claim, [task_id])
+            await self._flush_outbox(claim.id, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
         receipt = await operations.enqueue(self._engine, order, make_call)
+        if shard_of(task_id) != shard_of(claim.id):
+            # its budgets must learn that it needs them before this task can release them
+            await self._flush_outbox(task_id, order.template.spec.inherited_budgets)
         return receipt.id
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
@@ -180,12 +198,12 @@ class ContextBackend:
         for page in chunks(ids):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
-        await self._flush_outbox(claim, ids)
+        await self._flush_outbox(claim.id, ids)
 
-    async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
-        """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
-        for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
-            await flush_outbox(self._engine, shard_of(claim.id), shard)
+    async def _flush_outbox(self, sender: str, ids: Sequence[str]) -> None:
+        """Pass on the outbox from the shard of one task to those of others now."""
+        for shard in set(map(shard_of, ids)) - {shard_of(sender)}:
+            await flush_outbox(self._engine, shard_of(sender), shard)
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /

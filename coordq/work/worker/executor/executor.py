@@ -162,6 +162,8 @@ class Executor:
             await self._middleware.notify(hooks, "before_worker_shutdown")
         await self._batcher.close()
         await self._middleware.close()
+        if self._context_backend:
+            await self._context_backend.spending.close(self.grace_s)
         self._threads.close()
 
     def _all_hooks(self) -> list[Hooks]:
@@ -217,7 +219,13 @@ class Executor:
                 pass
         if run.ctx is None or run.ctx.spent is None or outcome is None:
             return outcome
+        await self._book_budgets(claim)
         return replace(outcome, units=run.ctx.spent)
+
+    async def _book_budgets(self, claim: Claim) -> None:
+        """Book a run's spending before those who wait for it go on. Limits get the outcome."""
+        if self._context_backend and claim.spec.budget_owners(claim.id):
+            await self._context_backend.book_spending(claim)
 
     async def refuse(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
         """The outcome of a claim whose arguments cannot be loaded, without a run."""
@@ -333,6 +341,7 @@ class Executor:
         self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
     ) -> Context:
         claim, handler = run.claim, run.handler
+        backend = None if handler.handles_messages else self._context_backend
         ctx = run.ctx = Context(
             claim,
             agent=handler.agent.name,
@@ -340,7 +349,8 @@ class Executor:
             reporter=reporter or (_NO_REPORTER if handler.handles_messages else self.reporter),
             client_provider=self._provider,
             deadline=run.deadline(),
-            backend=None if handler.batch or handler.handles_messages else self._context_backend,
+            backend=None if handler.batch else backend,
+            on_spend=backend.spending.report if backend else None,
             unavailable_reason=_BATCHED if handler.batch else "",
             asynchronous=handler.is_async or awaited,
             max_attempts=outcomes.attempts_of(claim, handler),
@@ -351,7 +361,7 @@ class Executor:
         """Run the handler in a process of its own, which applies dependencies and middleware."""
         source = run.handler.source
         targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
-        return await run_isolated(
+        outcome = await run_isolated(
             run.claim,
             replace(self._isolation, targets=targets),
             reporter=self.reporter,
@@ -359,6 +369,9 @@ class Executor:
             result_max=self._result_max,
             on_outcome=run.mark_ended,
         )
+        if outcome is not None and outcome.units is not None:
+            ctx.spend(outcome.units)  # in case the process could not reach Redis
+        return outcome
 
     # Outcomes
 

@@ -33,7 +33,7 @@ def _flow_step(claim: Any, child: SpawnRequest, task_id: str) -> PlannedStep:
     )
     key = child.key if child.has_key else f"{asked.name}.{task_id[-6:]}"
     parents = _edges(child)
-    template = asked.template.for_child_of(claim.id)
+    template = asked.template.for_child_of(claim.id, claim.spec)
     return PlannedStep(task_id, key, template, asked.args, delay_ms=asked.delay_ms, parents=parents)
 
 

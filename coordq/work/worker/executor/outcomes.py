@@ -50,6 +50,7 @@ Chance = Callable[[], float]
 FINAL_CODES: Final = (
     "ambiguous-key",
     "blocking-wait",
+    "budget-exceeded",
     "hop-limit-exceeded",
     "inside-step",
     "question-cycle",

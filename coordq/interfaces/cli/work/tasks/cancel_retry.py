@@ -57,7 +57,8 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
 
 @click.command("retry", cls=CLICommand)
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
-def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
+@option("--budget UNITS", "Set a new budget, and retry the descendants it stopped.", type=float)
+def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | None) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
 
     The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
@@ -66,10 +67,12 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
 
     def retry(client: Client, task_id: str) -> Outcome:
         try:
-            state: str = client.tasks.retry(task_id).state.value
+            state: str = client.tasks.retry(task_id, budget=budget).state.value
         except TaskNotFound as error:
             from coordq.interfaces.cli.rq.jobs import find_task_of_job
 
+            if budget is not None:
+                raise
             if "flow" in error.facts:
                 state = client.flows.retry(task_id).state
             else:

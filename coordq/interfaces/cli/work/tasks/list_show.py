@@ -23,7 +23,13 @@ from coordq.interfaces.cli.views.table import (
     print_json_line,
     print_text,
 )
-from coordq.interfaces.cli.views.tasks import TASK_COLUMNS, error_line, step_line, task_fields
+from coordq.interfaces.cli.views.tasks import (
+    TASK_COLUMNS,
+    budget_line,
+    error_line,
+    step_line,
+    task_fields,
+)
 from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
 
@@ -120,11 +126,13 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         return
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
     steps, children = cli.client.tasks.steps(task_id), cli.client.tasks.children(task_id)
+    budgets = cli.client.tasks.budgets(task_id)
     if cli.json:
-        more = {"why": reason, "steps": steps, "children": children}
+        more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
         print_json(task.to_json() | {name: value for name, value in more.items() if value})
         return
-    print_fields([*task_fields(task), *([("why", printable(reason))] if reason else [])])
+    spent = [("budget", budget_line(one, task_id)) for one in budgets]
+    print_fields([*task_fields(task), *spent, *([("why", printable(reason))] if reason else [])])
     print_block("args", value_text(task.args or {}))
     if steps:
         print_block("steps", "\n".join(map(step_line, steps)))

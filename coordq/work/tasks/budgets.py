@@ -1,0 +1,62 @@
+"""Reads the budgets of a task, and lets its descendants go on with a higher one."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidOption, TaskNotFound
+from coordq.work.limits.model import check_units
+from coordq.work.tasks.calls.budgets import Budget, update_budget
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.dead_letters.api import requeue_and_warn
+from coordq.work.tasks.model import Task, TaskState
+
+
+async def get_budgets(engine: AsyncEngine, task: Task) -> list[Budget]:
+    """Reads the budgets that a task counts against, the outermost first."""
+    found = await engine.run_many(map(update_budget, task.spec.budget_owners(task.id)))
+    return [budget for budget in found if budget]
+
+
+async def set_budget(engine: AsyncEngine, task: Task, cap: float) -> None:
+    """Sets the cap of a task's budget, and requeues the descendants that a budget has stopped."""
+    if not await engine.run(update_budget(task.id, "cap", check_units("budget", cap))):
+        owners = task.spec.inherited_budgets
+        advice = f"retry task {owners[-1]}, whose budget it shares" if owners else "leave it out"
+        raise InvalidOption(f"Task {task.id} has no budget to change: {advice}.", option="budget")
+    failed = await _failed_descendants(engine, task.id)
+    stopped = [one for one in failed.values() if one.reason == "budget-exceeded"]
+    for one in stopped:  # the list grows by the parents that failed because they waited for these
+        parent = failed.get(one.spec.parent)
+        if parent and parent.reason == "task-failed":
+            stopped.append(failed.pop(parent.id))
+    parents = {one.id: one.spec.parent for one in stopped}
+    # children first, or a parent would find them failed again
+    for task_id in sorted(parents, key=lambda one: _depth(one, parents), reverse=True):
+        await requeue_and_warn(engine, [task_id], frozenset({TaskState.FAILED}))
+
+
+async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Task]:
+    """All descendants that can run again need the task with the budget, see lua/lib/spawn.lua."""
+    shard, cursor, found = shard_of(task_id), None, {}
+    key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
+    while cursor != b"0":
+        cursor, page = await engine.execute(shard, "ZSCAN", key, cursor or 0)
+        for member in page[::2]:
+            with suppress(TaskNotFound):
+                task = (await engine.run(get_task(member.decode()))).task
+                if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
+                    found[task.id] = task
+    return found
+
+
+def _depth(task_id: str, parents: dict[str, str]) -> int:
+    depth = 0
+    while task_id in parents:
+        task_id, depth = parents[task_id], depth + 1
+    return depth

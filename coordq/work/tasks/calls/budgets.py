@@ -1,0 +1,37 @@
+"""Calls that book spending, and that read and change the budget of a task and its descendants."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import JSONFields
+from coordq.engine.call import Call
+
+
+@dataclass(frozen=True, slots=True)
+class Budget(JSONFields):
+    """What a task and its descendants may spend together, and have spent, in units."""
+
+    task_id: str
+    """The task that was given the budget."""
+    cap: float
+    spent: float
+
+
+def spend(claim_key: str, total: float) -> Call[bool]:
+    """Book what a run has spent so far against the limits of its task."""
+    return Call("limits/spend", shard_of(claim_key), (claim_key, total), bool)
+
+
+def update_budget(task_id: str, field: str = "", units: float = 0) -> Call[Budget | None]:
+    """Read the budget of a task; None if there is none.
+
+    field: "cap" to set that first, or the key of a claim to book what its run has spent so far.
+    """
+
+    def read(reply: Any) -> Budget | None:
+        return Budget(task_id, *map(float, reply)) if reply else None
+
+    return Call("limits/update_budget", shard_of(task_id), (task_id, field, units), read)

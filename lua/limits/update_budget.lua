@@ -1,0 +1,31 @@
+--[[
+limits/update_budget: books what a run has spent against the budget of a task, or sets its cap; and returns both.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task that was given the budget, as its option M
+ARGV[2]  field     "cap"; or "id|fence", a run of this task or of a descendant; or "" to change nothing
+ARGV[3]  units     the cap; or what the run has spent so far, of which only what exceeds its earlier totals is booked
+
+Returns  {cap, spent}  as text
+         {}            there is no such task, or it has no budget
+
+See lib/budget. Each descendant needs the task, so the budget lives as long as one of them can run: see lib/spawn.
+]]
+--- @include lib/record
+--- @include lib/budget
+local task, key = load_record(ARGV[1]), KEYS[1] .. 'budget:' .. ARGV[1]
+if not task or not option(task, 'M') then return {} end
+if ARGV[2] ~= '' then
+  -- first, as Redis allows it at maxmemory: the units are spent
+  redis.call('PERSIST', KEYS[1] .. 'lease')
+  local flags, units = task.flags, tonumber(ARGV[3])
+  if ARGV[2] == 'cap' then
+    set_budget_field(task, 'cap', units)
+  else
+    set_budget_field(task, 'spent', (budget_field(task, 'spent') or 0) + raise_total(task, ARGV[2], units))
+  end
+  if task.flags ~= flags then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL') end
+end
+local stored = redis.call('HMGET', key, 'cap', 'spent')
+return { stored[1] or option(task, 'M'), stored[2] or '0' }

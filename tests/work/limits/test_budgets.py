@@ -1,0 +1,222 @@
+"""Spending is booked once, and a budget stops a task together with its descendants."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Agent, Backoff, Client, Context
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.errors import BudgetExceeded, InvalidOption, TaskFailed
+from coordq.testing import InProcessWorker
+from coordq.work.tasks.calls.budgets import spend, update_budget
+from tests.pages import read_page
+from tests.waiting import wait_until
+
+PERIOD = "1000000/365days"
+agent = Agent("spender")
+paid: list[str] = []
+go_on = threading.Event()
+
+
+async def pay(ctx: Context, units: float) -> None:
+    """A call that costs money."""
+    paid.append(ctx.task_id)
+    ctx.spend(units)
+
+
+@agent.task(backoff=Backoff.fixed(0))
+async def bumpy(ctx: Context) -> None:
+    """Spends between waits and retries."""
+    await ctx.sleep(0.01)
+    await ctx.step("first", pay, ctx, 10)
+    await ctx.sleep(0.01)
+    await ctx.step("second", pay, ctx, 20)
+    if ctx.attempt < 3:
+        raise ConnectionError
+
+
+@agent.task
+def slow(ctx: Context[Client]) -> None:
+    """Spends in a thread, and goes on running."""
+    ctx.spend(5)
+    go_on.wait(60)
+
+
+@agent.task
+async def work(ctx: Context, steps: int = 3, signal: str = "") -> int:
+    """Spends 100 in each step."""
+    if signal:
+        await ctx.wait_signal(signal)
+    for _ in range(steps):
+        await ctx.step("pay", pay, ctx, 100)
+    return steps
+
+
+@agent.task
+async def lead(ctx: Context, children: list[dict[str, Any]], task: str = "work") -> Any:
+    """Spawns a child for each set of options, and waits unless they are detached."""
+    ids = [await ctx.spawn(task, one.pop("args", None), **one) for one in children]
+    return ids if children[0].get("detached") else await ctx.wait_for(ids)
+
+
+@agent.task
+async def frugal(ctx: Context) -> str:
+    """Uses up its budget, and tries to go on after a wait."""
+    await ctx.spawn(work, {"steps": 0})
+    await ctx.step("pay", pay, ctx, 100)
+    await ctx.sleep(0.01)
+    with pytest.raises(BudgetExceeded):
+        await ctx.spawn(work, {"steps": 0})
+    return "stopped"
+
+
+@pytest.fixture(params=[1, 3], ids=["one shard", "three shards"])
+def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> Iterator[Client]:
+    """A client with a worker, and a budget for each tenant."""
+    paid.clear()
+    go_on.clear()
+    with coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made:
+        made.limits.set("tenant", budget=PERIOD)
+        with InProcessWorker(made, agent):
+            yield made
+            go_on.set()
+
+
+def expect_spent(client: Client, tenant: str, units: float) -> None:
+    """Wait until the tenant's limit, which may be on another shard, has this spending."""
+    wait_until(lambda: client.limits.get(f"tenant:{tenant}").spent == units, what=f"{units} units")
+
+
+def spent(client: Client, task_id: str) -> list[tuple[float, float]]:
+    """Spending and cap of each budget of a task."""
+    return [(one.spent, one.cap) for one in client.tasks.budgets(task_id)]
+
+
+def reason(handle: coordq.TaskHandle[Any]) -> tuple[str | None, int]:
+    """Reason and attempt of a task that must fail."""
+    with pytest.raises(TaskFailed):
+        handle.result(30)
+    return handle.get().reason, handle.get().attempt
+
+
+def test_the_declared_cost_is_replaced_once_across_waits_and_retries(client: Client) -> None:
+    """The other task's spending would hide neither a second refund nor a second charge."""
+    client.tasks.run("work", tenant="acme", wait_timeout=30)
+
+    handle = client.tasks.enqueue("bumpy", tenant="acme", cost=70, budget=1000)
+    handle.result(30)
+
+    expect_spent(client, "acme", 330)
+    assert spent(client, handle.id) == [(30, 1000)]
+
+
+def test_spending_is_booked_while_the_task_runs(client: Client) -> None:
+    """So a crash does not lose it."""
+    handle = client.tasks.enqueue("slow", tenant="acme", cost=50, budget=100)
+
+    expect_spent(client, "acme", 5)
+
+    assert (spent(client, handle.id), handle.get().state) == ([(5, 100)], "running")
+
+
+def test_totals_count_once_even_if_they_are_repeated_late_or_of_a_lost_claim(
+    client: Client,
+) -> None:
+    """Replies get lost, and a worker that has lost its claim has still paid."""
+    handle = client.tasks.enqueue("work", {"steps": 1}, tenant="acme", budget=500)
+    handle.result(30)
+    lost = f"{handle.id}|7"
+
+    for total in (10, 10, 25, 10):
+        client.engine.run(spend(lost, total))
+        client.engine.run(update_budget(handle.id, lost, total))
+
+    expect_spent(client, "acme", 125)
+    assert spent(client, handle.id) == [(125, 500)]
+
+
+def test_children_inherit_the_tenant_unless_they_name_one(client: Client) -> None:
+    """Also as steps of a flow; the parent, which reports nothing, counts with its cost."""
+    args = {"children": [{}, {"tenant": "other"}]}
+    flow = coordq.Flow("f")
+    flow.task("lead", args, tenant="acme", budget=5000)
+
+    client.tasks.run("lead", args, tenant="acme", wait_timeout=30)
+    client.flows.run(flow).result(30)
+
+    expect_spent(client, "acme", 602)
+    expect_spent(client, "other", 600)
+
+
+def test_a_higher_budget_continues_the_whole_tree(client: Client) -> None:
+    """Unique keys spread the grandchildren over the shards. No step is paid for twice."""
+    three = [{"unique": key, "args": {"signal": "go"}} for key in "abc"]
+    handle = client.tasks.enqueue(
+        "lead", {"task": "lead", "children": [{"args": {"children": three}}]}, budget=100
+    )
+    wait_until(lambda: len(client.tasks.list(state="suspended")) == 5, what="all tasks")
+    client.tasks.signal("go")
+    assert reason(handle) == ("task-failed", 1)
+    stopped = client.dead_letters.list(name="work")
+    assert [(one.reason, one.attempt) for one in stopped] == [("budget-exceeded", 1)] * 3
+    assert 1 <= len(paid) <= 3
+    with pytest.raises(InvalidOption, match=handle.id):
+        client.tasks.retry(stopped[0].id, budget=1000)
+
+    client.tasks.retry(handle.id, budget=1000)
+
+    assert handle.result(30) == [[3, 3, 3]]
+    assert (len(paid), spent(client, stopped[0].id)) == (9, [(900, 1000)])
+
+
+def test_a_child_with_its_own_budget_counts_against_both(client: Client) -> None:
+    """The smaller one stops it."""
+    handle = client.tasks.enqueue("lead", {"children": [{"budget": 200}]}, budget=1000)
+
+    assert reason(handle)[0] == "task-failed"
+    (child,) = client.tasks.children(handle.id).values()
+    assert spent(client, child) == [(200, 1000), (200, 200)]
+
+
+def test_at_the_cap_only_new_steps_and_spawns_are_refused(client: Client) -> None:
+    """The second run replays a spawn and a step with nothing left."""
+    handle = client.tasks.enqueue("frugal", budget=100)
+
+    assert handle.result(30) == "stopped"
+    assert len(client.tasks.children(handle.id)) == len(paid) == 1
+
+
+def test_a_budget_lives_until_its_last_descendant_has_ended(client: Client) -> None:
+    """A detached child may outlive the result of its parent by any time."""
+    child = {"detached": True, "unique": "a", "args": {"signal": "go"}}
+    handle = client.tasks.enqueue("lead", {"children": [child]}, budget=100)
+    (child_id,) = handle.result(30)
+    shard = shard_of(handle.id)
+    root = keys.root(client.engine.namespace, shard)
+
+    def ttls() -> list[int]:
+        names = (f"{root}{kind}:{handle.id}" for kind in ("t", "budget"))
+        return [client.engine.execute(shard, "PTTL", name) for name in names]
+
+    client.tasks.signal("go", ttl=60)
+    with pytest.raises(TaskFailed, match="budget"):
+        client.tasks.result(child_id, timeout=30)
+    assert ttls() == [-1, -1]
+
+    client.tasks.retry(handle.id, budget=300)
+
+    assert client.tasks.result(child_id, timeout=30) == 3
+    wait_until(lambda: min(ttls()) > 0, what="the expiry of the budget")
+
+
+def test_the_example_of_the_guide_runs(redis_url: str, namespace: str) -> None:
+    """It has its own assertions."""
+    code = read_page("agents/budgets").split("```python\n")[1].split("```")[0]
+
+    exec(code.replace("connect()", f"connect({redis_url!r}, namespace={namespace!r})"), {})  # noqa: S102 - our own page
