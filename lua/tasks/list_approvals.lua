@@ -10,7 +10,7 @@ Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
          after     the id after which the next page begins; "" on the last page
          spec      the second line of its record
          until_ms  when the wait times out; 0: never
-         wait      JSON, see lib/suspend; "" for a step of a flow
+         wait      JSON, see lib/suspend; for a step of a flow, its arguments
 
 ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 1 MiB.
 ]]
@@ -21,6 +21,9 @@ for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], 
   local task = load_record(id)
   if task and task.state == 'p' then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    if option(task, 'w') then
+      wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or string.sub(task.text, task.args_start, args_end(task))
+    end
     wait = type(wait) == 'string' and wait or ''
     local until_ms = redis.call('ZSCORE', KEYS[1] .. 'due', 'z' .. id) or 0
     local spec = task.queue .. ' ' .. task.name .. task.options

@@ -156,9 +156,9 @@ BUGS: Final = {
         frozenset({"descendant"}),
     ),
     "one-answer-for-all-waits": PlantedBug(
-        "coordq/work/handlers/call_site.py",
-        "self._count += 1",
-        "self._count = 1",
+        "coordq/work/handlers/identity.py",
+        "return number + 1",
+        "return 1",
         frozenset({"answer"}),
     ),
     "nonce-without-speaker": PlantedBug(

@@ -33,7 +33,7 @@ def ship(run: Context[Client], box: Any = 1) -> Any:
 
 @agent.task
 async def refund(ctx: Context) -> Any:
-    return await ctx.wait_approval(), await ctx.wait_signal("paid")
+    return (await ctx.wait_approval("ship")).value, await ctx.wait_signal("paid")
 
 
 def test_it_records_what_a_handler_does() -> None:

@@ -58,7 +58,7 @@ async def deploy(ctx: Context, version: str) -> str:
         approval = await ctx.wait_approval("deploy", timeout=3600)
     except ApprovalRejected as rejection:
         return f"not deployed: {rejection.by} said {rejection.note}"
-    return f"{version} deployed to {approval['region']}"
+    return f"{version} deployed to {approval.value['region']}"
 
 
 @agent.task
@@ -84,9 +84,9 @@ async def order(ctx: Context, queue: str) -> None:
 
 
 @agent.task
-async def same_key_twice(ctx: Context) -> None:
-    await ctx.spawn(square, {"n": 1}, key="part")
-    await ctx.spawn(square, {"n": 2}, key="part")
+async def square_the_attempt(ctx: Context) -> None:
+    await ctx.spawn(square, {"n": ctx.attempt})
+    raise Retry(after=0)
 
 
 @agent.task
@@ -117,7 +117,7 @@ def test_errors_of_children_can_be_returned(client: Client) -> None:
 
 
 def test_a_task_waits_for_an_approval(client: Client) -> None:
-    """`wait_approval` returns the approver's `value`. The command is `coordq approve <id>`."""
+    """`wait_approval` returns `by`, `note` and `value`. The command is `coordq approve <id>`."""
     handle = client.tasks.enqueue("deploy", {"version": "1.2"})
     wait_until_suspended(client, handle.id)
 
@@ -180,7 +180,7 @@ def test_a_cancel_reaches_all_children_that_are_not_detached(client: Client, wha
     assert states == {"pack": TaskState.CANCELLED, "write_audit_log": TaskState.READY}
 
 
-def test_a_key_names_one_child(client: Client) -> None:
-    """The same key with other arguments raises `InvalidInput`, which is not retried."""
+def test_a_later_run_must_spawn_the_same_child(client: Client) -> None:
+    """Other arguments raise `InvalidInput`, which is not retried. Compute them in `ctx.step`."""
     with pytest.raises(TaskFailed, match="spawn-key-reused"):
-        client.tasks.run("same_key_twice", wait_timeout=60)
+        client.tasks.run("square_the_attempt", wait_timeout=60)

@@ -169,7 +169,9 @@ class Waits:
         if error == "rejected":
             message = f"{by or 'Somebody'} rejected {wait.key!r}{note and ': '}{note}."
             raise _replayed(ApprovalRejected(message, key=wait.key, by=by, note=note))
-        raise _replayed(WaitExpired(f"The wait {wait.key!r} timed out.", key=wait.key))
+        if error == "timeout":
+            raise _replayed(WaitExpired(f"The wait {wait.key!r} timed out.", key=wait.key))
+        raise CoordqError(f"The wait {wait.key!r} ended with {error!r}.", key=wait.key)
 
     def check(self) -> None:
         """Raise the wait that ended the run, for a handler that caught it and went on."""

@@ -50,7 +50,7 @@ def add_orders(agent: Agent, recorder: Recorder, version: int) -> None:
         if version > 1:
             record_answer(recorder, me, "checked", await ctx.wait_signal(f"checked.{me}", key="go"))
         for question in ("approval#1", "approval#2"):
-            record_answer(recorder, me, question, await ctx.wait_approval("go"))
+            record_answer(recorder, me, question, (await ctx.wait_approval("go")).value)
         record_answer(recorder, me, "paid", await ctx.wait_signal(f"paid.{me}", key="go"))
         recorder.run_ended(ctx)
 

@@ -9,9 +9,9 @@ import pytest
 from coordq import Agent, CoordqError, Quorum, TaskOptions
 from coordq.coordination.verdicts.model import is_answer, to_dissent_views
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.testing import FakeContext
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.options import make_template
-from tests.raising import raises_code
 
 
 @pytest.mark.parametrize(
@@ -92,16 +92,14 @@ def test_a_liar_cannot_make_a_result_that_cannot_be_stored() -> None:
         assert to_dissent_views((Dissent("eve", "answered", 0, value),))[0].value is None
 
 
-async def test_verdicts_on_different_tasks_are_different_children() -> None:
-    """They share their name, so a handler could take the verdict on one for that on the other."""
-    ctx = FakeContext()
+def test_verdicts_on_different_tasks_are_different_children() -> None:
+    """They share their name, so a later run could take the verdict on one for that on the other."""
 
-    async def spawn(task: str, quorum: Quorum) -> Any:
+    def digest(task: str, quorum: Quorum) -> str:
         name, options = quorum.as_task(task)
-        return await ctx.spawn(name, {"patch": "fix-7"}, key="check", **options)
+        return spawn_digest(
+            SpawnRequest(name, {"patch": "fix-7"}, "check", has_key=True, after=(), options=options)
+        )
 
-    first = await spawn("review", Quorum())
-
-    assert await spawn("review", Quorum(timeout=5)) == first
-    with raises_code("spawn-key-reused"):
-        await spawn("audit", Quorum())
+    assert digest("review", Quorum()) == digest("review", Quorum(timeout=5))
+    assert digest("review", Quorum()) != digest("audit", Quorum())

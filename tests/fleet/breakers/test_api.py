@@ -14,7 +14,6 @@ import coordq
 from coordq import Client
 from coordq.errors import BreakerOpen, BulkheadFull
 from coordq.fleet.breakers import api as async_api_breakers
-from coordq.work.handlers.call_site import find_call_site
 from tests.fleet.breakers.breaker_helpers import pass_time
 from tests.raising import raises_code
 from tests.servers import Server
@@ -369,15 +368,3 @@ def test_async_calls_are_made_while_redis_hangs(
                 server.resume()
 
     asyncio.run(main())
-
-
-def test_a_guarded_call_keeps_the_call_site_of_its_handler(client: Client) -> None:
-    """Else two waits or spawns that a handler makes through a breaker would count as one place."""
-
-    def wait() -> str:
-        return find_call_site().id
-
-    first = client.breakers.call("search", wait)
-    second = client.breakers.call("search", wait)
-
-    assert first != second

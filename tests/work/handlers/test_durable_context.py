@@ -81,16 +81,16 @@ def test_the_checkpoint_and_results_of_waits_are_separate() -> None:
 
     memory = read_saved_state(fields)
 
-    assert memory == SavedState(None, {"go": came})
+    assert memory == SavedState(None, {"go": came}, [])
     assert SavedState(**json.loads(json.dumps(memory.to_json()))) == memory
 
 
 def test_calls_without_a_key_are_numbered_by_kind() -> None:
     """The numbers are the same in every run, and do not depend on waits with a key."""
     ctx = context()
-    calls = [("time", ""), ("tasks", ""), ("time", "own"), ("time", "")]
+    calls = [("sleep", ""), ("wait_for", ""), ("sleep", "own"), ("sleep", "")]
 
-    keys = [ctx._wait(kind, key, timeout=1).key for kind, key in calls]
+    keys = [ctx._wait(method, key, timeout=1).key for method, key in calls]
 
     assert keys == ["time.1", "tasks.1", "own", "time.2"]
 

@@ -42,7 +42,7 @@ async def later(ctx: Context) -> str:
 
 @agent.task
 async def ask(ctx: Context) -> str:
-    return (await ctx.wait_approval("ship", timeout=3600)) or "yes"
+    return (await ctx.wait_approval("ship", timeout=3600)).value or "yes"
 """
 
 

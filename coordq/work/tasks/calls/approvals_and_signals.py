@@ -46,7 +46,7 @@ class ApprovalRequest(JSONFields):
     key: str
     """Empty for a step of a flow."""
     proposal: Any
-    """What is to be approved, as plain JSON."""
+    """What is to be approved, as plain JSON; for a step of a flow, its message."""
     tenant: str
     flow_id: str
     since_ms: int
@@ -70,7 +70,8 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
                     task_id=task_id,
                     task_name=spec.name,
                     key=wait.get("key", ""),
-                    proposal=read_json(wait.get("proposal", "null").encode()),
+                    proposal=wait.get("message")
+                    or read_json(wait.get("proposal", "null").encode()),
                     tenant=spec.tenant,
                     flow_id=spec.flow,
                     since_ms=since_ms,

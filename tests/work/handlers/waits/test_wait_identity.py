@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Agent, Client, Context
-from coordq.errors import Conflict, WaitExpired
+from coordq import Agent, Backoff, Client, Context
+from coordq.errors import Conflict, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
@@ -24,7 +24,7 @@ deployed: list[tuple[str, str]] = []
 async def ask(ctx: Context) -> list[Any]:
     """Makes the waits of the deployed version."""
     return [
-        await (ctx.wait_signal(signal, key=key) if signal else ctx.wait_approval(key))
+        await ctx.wait_signal(signal, key=key) if signal else (await ctx.wait_approval(key)).value
         for signal, key in deployed
     ]
 
@@ -32,10 +32,11 @@ async def ask(ctx: Context) -> list[Any]:
 @agent.task(max_attempts=1)
 async def rounds(ctx: Context) -> list[Any]:
     """Continues a loop from its checkpoint."""
+    first = (await ctx.wait_approval("begin")).value
     answers = list(ctx.state or [])
-    first = await ctx.wait_approval("begin")
     while len(answers) < 6:
-        answers += [await ctx.wait_approval("plan"), await ctx.wait_approval("deploy")]
+        keys = [f"{what} {len(answers) // 2}" for what in ("plan", "deploy")]
+        answers += [(await ctx.wait_approval(key)).value for key in keys]
         await ctx.checkpoint(answers)
     return [first, *answers]
 
@@ -46,6 +47,16 @@ async def two_children(ctx: Context) -> Any:
     with suppress(WaitExpired):
         await ctx.wait_for(await ctx.spawn("unknown"), key="k", timeout=0.01)
     return await ctx.wait_for(await ctx.spawn(ask), key="k")
+
+
+@agent.task(backoff=Backoff.fixed(0))
+async def delete_each(ctx: Context, names: list[str]) -> None:
+    """Uses one key for all rounds, and fails between two of them."""
+    for done in range(ctx.state or 0, len(names)):
+        assert (done, ctx.attempt) != (1, 1)
+        await ctx.wait_approval("delete")
+        deployed.append(("deleted", names[done]))
+        await ctx.checkpoint(done + 1)
 
 
 @pytest.fixture
@@ -73,6 +84,7 @@ def answer(client: Client, task_id: str, value: Any, signal: str = "", key: str 
 def test_each_of_random_waits_gets_its_own_answer(client: Client) -> None:
     """Names and keys repeat across kinds, and a deploy adds a wait in front at any moment."""
     questions = [(name, key) for name in ("", "a", "b") for key in ("", "a", "approval.1", "a#1")]
+    questions.remove(("", ""))
     for rng in map(random.Random, range(15)):
         added, *others = rng.sample(questions, 4)
         deployed[:] = waits = rng.choices(others, k=5)
@@ -91,7 +103,9 @@ def test_each_of_random_waits_gets_its_own_answer(client: Client) -> None:
 def test_a_loop_that_continues_from_a_checkpoint_asks_in_each_round(client: Client) -> None:
     """Also after a rejection and a requeue. The wait before the loop is not asked again."""
     handle = rounds.enqueue(client)
-    for number, key in enumerate(["begin", *["plan", "deploy"] * 3]):
+    for number, key in enumerate(
+        ["begin", *(f"{a} {n}" for n in "012" for a in ("plan", "deploy"))]
+    ):
         if number == 3:
             reach(client, handle.id)
             client.tasks.reject(handle.id)
@@ -100,6 +114,16 @@ def test_a_loop_that_continues_from_a_checkpoint_asks_in_each_round(client: Clie
         answer(client, handle.id, number, key=key)
 
     assert handle.result(60) == list(range(7))
+
+
+def test_a_retry_does_not_reuse_an_approval_from_before_the_checkpoint(client: Client) -> None:
+    """The run cannot know which round the approval was for, so it says what to write."""
+    handle = delete_each.enqueue(client, ["scratch", "production"])
+    answer(client, handle.id, None)
+
+    with pytest.raises(TaskFailed, match=r"ambiguous-key.*a key of its own"):
+        handle.result(60)
+    assert deployed == [("deleted", "scratch")]
 
 
 def test_an_approval_can_name_its_occurrence(client: Client) -> None:

@@ -42,7 +42,9 @@ def let_results_expire(shard: ShardClient) -> None:
         if not record or record[:1] not in b"sc":
             continue
         if shard.execute("PTTL", key) > 0:
-            shard.execute("DEL", key)
+            for one in (key, shard.key(f"spawned:{key[-22:]}")):
+                if shard.execute("PTTL", one) > 0:
+                    shard.execute("DEL", one)
             continue
         words = record.split(b" ", 5)
         shard.execute("SET", key, b" ".join([*words[:4], b"1", words[5]]))

@@ -56,7 +56,7 @@ def test_a_dead_letter_stays_until_its_parent_has_ended(shard: ShardClient, dele
     assert shard.state(child) == "failed"
     assert run_audit(shard, dry_run=True).findings == []
     shard.finish_one(parent)
-    assert task_keys(shard) == [shard.key(f"t:{parent.id}")]
+    assert set(task_keys(shard)) == {shard.key(f"{one}:{parent.id}") for one in ("t", "spawned")}
 
 
 @each_deletion

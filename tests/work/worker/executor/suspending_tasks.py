@@ -71,7 +71,8 @@ AGENT = """
         '''Dies right after its first checkpoint.'''
         ids = ctx.state or []
         while len(ids) < 2:
-            ids = [*ids, ctx.spawn("echo", {"text": ctx.wait_approval()})]
+            text = ctx.wait_approval(f"text {len(ids)}").value
+            ids = [*ids, ctx.spawn("echo", {"text": text}, key=f"echo {len(ids)}")]
             ctx.checkpoint(ids)
             if len(ids) == 1:
                 os.kill(os.getpid(), 9)
@@ -125,7 +126,7 @@ AGENT = """
     async def patient(ctx: Context, path: str) -> list:
         '''Waits for two things in turn, and writes down each time that it runs.'''
         say(path, os.getpid(), ctx.attempt, 0)
-        first = await ctx.wait_approval("first")
+        first = (await ctx.wait_approval("first")).value
         second = await ctx.wait_signal("go")
         return [first, second, ctx.attempt]
 
@@ -133,7 +134,7 @@ AGENT = """
     async def impatient(ctx: Context) -> str:
         from coordq.errors import WaitExpired
         try:
-            return await ctx.wait_approval(timeout=0.05)
+            return await ctx.wait_approval("soon", timeout=0.05)
         except WaitExpired as error:
             return error.code
 

@@ -69,7 +69,7 @@ def test_task_and_its_children_need_only_one_slot(
     assert handle.result(timeout=60) == ["a", "b", "c"]
     assert (handle.get().attempt, handle.get().crashes) == (1, 0)
     assert "suspended" in kinds(client, handle.id)
-    children = [child_id(handle.id, f"spawn.{n}") for n in (1, 2, 3)]
+    children = [child_id(handle.id, key) for key in ("echo", "echo#2", "echo#3")]
     assert [kinds(client, child).count("running") for child in children] == [1, 1, 1]
 
 
@@ -162,7 +162,7 @@ def test_waiting_for_a_task_may_have_a_timeout(
     handle = client.tasks.enqueue("hasty")
 
     assert handle.result(timeout=60) == ["wait-expired", "b"]
-    wait_until_suspended(client, child_id(handle.id, "spawn.1"))
+    wait_until_suspended(client, child_id(handle.id, "sleeper"))
 
 
 def test_sleeping_task_occupies_no_slot_and_costs_no_attempt(
