@@ -22,6 +22,7 @@ from benchmarks import (
     scaling,
     sessions,
     startup,
+    steps,
     tasks,
     time_to_agent,
 )
@@ -54,6 +55,7 @@ STEPS: dict[str, Step] = {
     "clocks": lambda _: clocks.clocks(),
     "claims": claims.claims,
     "flows": flows.flows,
+    "steps": lambda _: steps.steps(),
     "fairness": fairness.fairness,
     "limits": limits.limits,
     "memory": lambda server: memory.memory(server.url),
@@ -100,6 +102,7 @@ LONG = (
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "listeners",
     "sessions",
+    "steps",
 )
 """These run only when they are named."""
 USUAL = tuple(name for name in STEPS if name not in LONG)
@@ -112,14 +115,14 @@ def run(
 
     against: the Python of another checkout, with which `startup` compares this one.
     """
-    steps = STEPS | {"startup": lambda server: startup.startup(server, against)}
+    by_name = STEPS | {"startup": lambda server: startup.startup(server, against)}
     runs: dict[str, list[float]] = {}
     with BenchmarkServer() as server:
         facts = report.describe_conditions(server.version, reps)
         for turn in range(reps):
             for name in only or USUAL:
                 print(f"{turn + 1}/{reps} {name} ...", file=sys.stderr, flush=True)
-                for figure, value in steps[name](server).items():
+                for figure, value in by_name[name](server).items():
                     runs.setdefault(figure, []).append(value)
     print(report.as_table(facts, runs))
     if out is not None:

@@ -1,0 +1,119 @@
+"""Benchmarks steps beside those of DBOS, and the time from `ctx.emit` to a reader.
+
+coordq runs on its embedded server, which writes to disk, with a worker in another process. DBOS
+runs on SQLite, and is measured only if it is installed: `pip install dbos`. The two differ in what
+a loss of power can undo: the embedded server syncs its file once a second, SQLite at each commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from benchmarks.messages import quantile
+from benchmarks.tasks import Figures
+from benchmarks.workers import RunTimesFile, worker
+from coordq import Agent, Context, connect
+from coordq.base import clock
+
+STEPS: Final = 1_000
+CHUNKS: Final = 2_000
+CHUNK_PAUSE_S: Final = 0.002
+agent = Agent("steps")
+
+
+def answer() -> str:
+    """The result of each step: 1 kB."""
+    return "x" * 1_000
+
+
+async def answer_async() -> str:
+    """The same, for an async handler."""
+    return answer()
+
+
+def time_each(step: Callable[[], object], amount: int) -> list[float]:
+    """The milliseconds that each of so many calls takes."""
+    took = []
+    for _ in range(amount):
+        began = clock.monotonic()
+        step()
+        took.append((clock.monotonic() - began) * 1000)
+    return took
+
+
+@agent.task
+async def async_steps(ctx: Context, amount: int) -> list[float]:
+    """Returns the milliseconds of each step."""
+    took = []
+    for _ in range(amount):
+        began = clock.monotonic()
+        await ctx.step("answer", answer_async)
+        took.append((clock.monotonic() - began) * 1000)
+    return took
+
+
+@agent.task
+def sync_steps(ctx: Context, amount: int) -> list[float]:
+    """The same in a thread."""
+    return time_each(partial(ctx.step, "answer", answer), amount)
+
+
+@agent.task
+async def talk(ctx: Context, amount: int) -> None:
+    """Emits the time, at the pace of a fast model."""
+    for _ in range(amount):
+        await asyncio.sleep(CHUNK_PAUSE_S)
+        await ctx.emit(clock.monotonic())
+
+
+def _dbos_steps(folder: str) -> list[float]:
+    """The milliseconds of each step of a sync workflow, which is the faster kind."""
+    dbos = import_module("dbos").DBOS
+    url = f"sqlite:///{folder}/dbos.sqlite"
+    dbos(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
+    step = dbos.step()(answer)
+    workflow = dbos.workflow(name="steps")(lambda: time_each(step, STEPS))
+    dbos.launch()
+    try:
+        return list(workflow())
+    finally:
+        dbos.destroy(destroy_registry=True)
+
+
+def steps() -> Figures:
+    """Measures a step of 1 kB early and late in a task, and the latency of output."""
+    with TemporaryDirectory() as folder, closing(RunTimesFile(1)) as unused:
+        url = f"embedded://{folder}/redis"
+        with connect(url) as client, worker(url, unused, agents=Path(__file__)):
+            client.tasks.run("async_steps", {"amount": 10}, wait_timeout=60)  # loads the scripts
+            took = client.tasks.run("async_steps", {"amount": STEPS}, wait_timeout=600)
+            blocking = client.tasks.run("sync_steps", {"amount": STEPS}, wait_timeout=600)
+            items = client.tasks.enqueue("talk", {"amount": CHUNKS}, delay=0.2).stream(timeout=600)
+            late = [(clock.monotonic() - one.chunk) * 1000 for one in items if one.kind == "chunk"]
+        tenth = STEPS // 10
+        figures = {
+            "steps: one of 1 kB, async handler, p50, ms": median(took),
+            "steps: one of 1 kB, sync handler, p50, ms": median(blocking),
+            "steps: last 100 : first 100 of 1,000": median(took[-tenth:]) / median(took[:tenth]),
+            "output: emit to reader, p50, ms": median(late),
+            "output: emit to reader, p99, ms": quantile(late, 99),
+        }
+        if find_spec("dbos") is None:
+            print("DBOS is not measured: pip install dbos", file=sys.stderr)
+            return figures
+        theirs = median(_dbos_steps(folder))
+    return figures | {
+        "steps: DBOS on SQLite, p50, ms": theirs,
+        "steps: async handler : DBOS": median(took) / theirs,
+        "steps: sync handler : DBOS": median(blocking) / theirs,
+    }
