@@ -28,6 +28,7 @@ EXPECTED = {
     "approval-rejected": ("ApprovalRejected", 1),
     "ask-failed": ("AskFailed", 1),
     "blocking-wait": ("CoordqError", 1),
+    "budget-exceeded": ("BudgetExceeded", 1),
     "breaker-not-found": ("NotFound", 3),
     "breaker-open": ("BreakerOpen", 5),
     "bulkhead-full": ("BulkheadFull", 5),

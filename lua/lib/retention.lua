@@ -5,7 +5,8 @@ Nothing else deletes a record or lets it expire; `needed_by` decides. A task nee
 waited for as long as it can run again, because each run asks for them again.
 
   LIST needs:<id>      the tasks that it needs
-  ZSET needed-by:<id>  the tasks that need it; score 0 for the one that spawned it, 1 for others
+  ZSET needed-by:<id>  the tasks that need it; score 0 for the one that spawned it, 2 for those that only count against
+                       its budget, 1 for others
   HASH spawned:<id>    see lib/spawn; while its children are being cancelled, cancel_at and cancel_until are
                        positions in needs:<id>
 
@@ -80,9 +81,11 @@ local function get_retention()
     if state == 'running' or state == 'retrying' then return 'flow ' .. option(task, 'f'), true end
     if string.find('dqrp', task.state, 1, true) or is_cancelling(id) then return 'task ' .. id, true end
     if redis.pcall('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return 'the dependents of ' .. id, true end
-    local holders = has_flag(task, 'r') and redis.pcall('ZRANGE', key('needed-by:', id), 0, 4) or {}
-    for _, holder in ipairs(holders) do
-      local other = load_record(holder)
+    local holders = has_flag(task, 'r') and redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES') or {}
+    for at = 1, #holders, 2 do
+      -- its budget keeps only the record; or it and a descendant on another shard would keep each other from a purge
+      if tonumber(holders[at + 1]) == 2 then break end
+      local holder, other = holders[at], load_record(holders[at])
       if other and not has_ended(other) or not other and is_on_other_shard(holder) then return 'task ' .. holder, true end
     end
     return holders[1] and 'task ' .. holders[1] or state and 'flow ' .. option(task, 'f'), false
@@ -119,17 +122,19 @@ local function get_retention()
   end
 
   -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is cancelled with it.
-  function retention.need(holder, id, is_child)
+  -- for_budget: the holder only counts against its budget.
+  function retention.need(holder, id, is_child, for_budget)
+    local score = is_child and 0 or for_budget and 2 or 1
     write_flag(holder, 'd')
     if id and is_on_other_shard(id) then
-      if redis.call('ZADD', key('needed-by:', id), 'NX', is_child and 0 or 1, holder.id) == 1 then
+      if redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 1 then
         redis.call('RPUSH', key('needs:', holder.id), id)
       end
-      return send_to_shard(id, 'keep', id, holder.id)
+      return send_to_shard(id, 'keep', id, holder.id, tostring(score))
     end
     for _ = 1, 100 do
       local task = id and id ~= holder.id and load_record(id)
-      if not task or redis.call('ZADD', key('needed-by:', id), 'NX', is_child and 0 or 1, holder.id) == 0 then return end
+      if not task or redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 0 then return end
       redis.call('RPUSH', key('needs:', holder.id), id)
       write_flag(task, 'r')
       if has_ended(task) then persist(id) end

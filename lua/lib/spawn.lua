@@ -75,7 +75,9 @@ local function spawn_child(request, create)
     child.since = now
     redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
   end
-  for owner in string.gmatch(child and option(child, 'N') or '', '[^,]+') do get_retention().need(child, owner, false) end
+  for owner in string.gmatch(child and option(child, 'N') or '', '[^,]+') do
+    get_retention().need(child, owner, false, true)
+  end
   -- read again: it has a new flag if the child waits for it
   get_retention().need(load_record(parent_id) or parent, mode == 'a' and (holder or id), not holder)
   return reply

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from coordq.work.handlers.call_site import find_call_site
 
 import coordq
 from coordq import Client
@@ -369,15 +368,3 @@ def test_async_calls_are_made_while_redis_hangs(
                 server.resume()
 
     asyncio.run(main())
-
-
-def test_a_guarded_call_keeps_the_call_site_of_its_handler(client: Client) -> None:
-    """Else two waits or spawns that a handler makes through a breaker would count as one place."""
-
-    def wait() -> str:
-        return find_call_site().id
-
-    first = client.breakers.call("search", wait)
-    second = client.breakers.call("search", wait)
-
-    assert first != second

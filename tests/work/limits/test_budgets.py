@@ -215,6 +215,23 @@ def test_a_budget_lives_until_its_last_descendant_has_ended(client: Client) -> N
     wait_until(lambda: min(ttls()) > 0, what="the expiry of the budget")
 
 
+def test_a_purge_deletes_a_stopped_tree_and_its_budget(client: Client) -> None:
+    """A parent needs its children, and they need its budget; that must not keep them for ever."""
+    children = [{"unique": key, "args": {"signal": "go"}} for key in "abcdef"]
+    handle = client.tasks.enqueue("lead", {"children": children}, budget=100)
+    wait_until(lambda: len(client.tasks.list(state="suspended")) == 7, what="all tasks")
+    client.tasks.signal("go")
+    assert reason(handle)[0] == "task-failed"
+
+    client.dead_letters.purge(everything=True)
+
+    def left() -> list[bytes]:
+        names = client.engine.execute(0, "KEYS", f"*{client.engine.namespace}*")
+        return [name for name in names if handle.id[:9].encode() in name]
+
+    wait_until(lambda: not left(), what="the deletion of all keys")
+
+
 def test_the_example_of_the_guide_runs(redis_url: str, namespace: str) -> None:
     """It has its own assertions."""
     code = read_page("agents/budgets").split("```python\n")[1].split("```")[0]
