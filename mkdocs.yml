@@ -57,6 +57,7 @@ nav:
   - Guides:
       - guides/tasks.md
       - guides/flows.md
+      - guides/large-values.md
       - guides/testing.md
       - guides/ready-made-agents.md
   - Agents:

@@ -71,7 +71,7 @@ class InvalidOption(InvalidInput):
 
 
 class PayloadTooLarge(InvalidInput):
-    """Arguments or a result exceed the limit (1 MiB). Store the data, and pass a reference."""
+    """Arguments or a result exceed their limit. For over 1 MiB, set COORDQ_BLOB_URL."""
 
 
 class InvalidFlow(InvalidInput):
@@ -121,6 +121,12 @@ class GossipUnreachable(CoordqError, ConnectionError):
 
 class ColdStoreUnreachable(CoordqError, ConnectionError):
     """The SQLite file or the Postgres of memory cannot be used. See `coordq doctor`."""
+
+    exit_code = 4
+
+
+class BlobStoreUnavailable(CoordqError, ConnectionError):
+    """The store of large values cannot be reached, or is full. Check COORDQ_BLOB_URL."""
 
     exit_code = 4
 
@@ -271,6 +277,7 @@ class StoreAccessDenied(CoordqError):
 
 CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     CoordqError: {
+        "blob-lost": "A large value is missing or damaged in the blob store. Facts: blob.",
         "blocking-wait": (
             "A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."
         ),
@@ -355,6 +362,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
     },
     InvalidSetting: {
+        "no-blob-store": "This process has no store for large values. Set COORDQ_BLOB_URL.",
         "no-consensus-store": (
             "This needs etcd; for the list of judges a file will do. Set COORDQ_CONSENSUS, or "
             "COORDQ_JUDGES_FILE."
@@ -370,7 +378,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     PayloadTooLarge: {
         "result-too-large": (
-            "A handler's result exceeds the limit. Store the data, and return a reference."
+            "A handler's result exceeds its limit. For over 1 MiB, set COORDQ_BLOB_URL."
         ),
     },
     InvalidFlow: {

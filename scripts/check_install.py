@@ -111,6 +111,16 @@ try:
 except coordq.errors.ColdStoreUnreachable as error:
     assert "connection" in error.message
 """,
+    "s3": """
+import os, coordq
+os.environ.update(COORDQ_BLOB_URL="s3://bucket", AWS_ENDPOINT="https://127.0.0.1:1")
+os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b")
+with coordq.connect(redis_timeout=1) as client:
+    try:
+        raise SystemExit(client.tasks.enqueue("a", {"text": "x" * 2**21}))
+    except coordq.errors.BlobStoreUnavailable as error:
+        assert "127.0.0.1:1" in error.message
+""",
     "plans": """
 import coordq
 with coordq.connect() as client:

@@ -54,6 +54,10 @@ FEATURES: Final = {
             "tenants": "coordq.work.tasks.tenants.api:AsyncTenantsAPI",
         },
         on_close={"tasks": "close"},
+        parts={
+            "has_blob_store": "coordq.work.tasks.blobs.stores:has_store",
+            "open_blob_store": "coordq.work.tasks.blobs.stores:open_store",
+        },
     ),
     "schedules": Feature(client={"schedules": "coordq.work.schedules.api:AsyncSchedulesAPI"}),
     "flows": Feature(
@@ -62,6 +66,7 @@ FEATURES: Final = {
         parts={
             "get_flow_view": "coordq.work.flows.lookup:get_flow_view",
             "enqueue_after": "coordq.work.flows.dependencies:enqueue_after",
+            "store_result": "coordq.work.flows.large_results:store_result",
             "answer_approval": "coordq.work.flows.approvals:answer",
         },
     ),

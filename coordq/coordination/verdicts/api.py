@@ -30,6 +30,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
@@ -131,6 +132,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         InvalidOption for a task without a quorum, and Conflict for one that has not ended.
         """
         task = (await self._engine.run(queries.get_task(task_id))).task
+        task = await blobs.load_task(self._engine, task)
         has_inputs = task.spec.flow and FROM in (task.args or ())
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:

@@ -3,6 +3,7 @@
 | file | holds |
 |---|---|
 | `appendonlydir/` | the data |
+| `blobs/` | arguments and results over 1 MiB, unless COORDQ_BLOB_URL is set |
 | `version` | the version of the server that wrote it; an older one must not use it |
 | `redis.log` | the server's log, emptied at a start when larger than 1 MiB |
 | `redis.sock` | the socket while it runs; a link if the path is too long for a socket |

@@ -14,7 +14,7 @@ from typing import Any, Final
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments
+from coordq.errors import CoordqError
 from coordq.fleet.breakers.api import AsyncBreakersAPI
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -68,7 +68,7 @@ class BreakerReporter:
         """Cancel as the executor does."""
         return self._executor.cancel(member, reason)
 
-    async def refuse(self, claim: Any, error: InvalidArguments, /) -> TaskOutcome:
+    async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
         """Refuse as the executor does; no report, as a missing input is not the agent's fault."""
         return await self._executor.refuse(claim, error)
 

@@ -29,6 +29,7 @@ from coordq.errors import (
 from coordq.interfaces.a2a import calls, model
 from coordq.interfaces.a2a.calls import ListedTask, Owner
 from coordq.work.explain.sentences import read_wait
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.options import CAPABILITIES_MAX
@@ -218,13 +219,14 @@ class AgentRequestHandler(RequestHandler):
     async def _get(self, owner: Owner, task_id: str) -> Task:
         """Raises the same TaskNotFound for a task of somebody else as for none."""
         if is_id(task_id) and shard_of(task_id) == owner.shard:
-            task = await self._client.tasks.get(task_id)
+            task = await self._client.tasks.get(task_id, load_blobs=False)
             headers = task.spec.headers
             if (headers.get(model.AGENT), headers.get(model.CALLER)) == (owner.agent, owner.caller):
                 return task
         raise task_not_found(task_id[:ID_MAX])
 
     async def _show(self, task: Task) -> a2a.Task:
+        task = await blobs.load_task(self._client.engine, task)
         if task.state is not TaskState.SUSPENDED:
             return model.to_a2a(task, {})
         (fields,) = await self._client.engine.run(get_checkpoints(shard_of(task.id), [task.id]))

@@ -57,7 +57,7 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
 
 def why_task_waits(client: Client, task_id: str) -> str:
     """Returns why a task is not running; "" if it runs or has ended."""
-    task = client.tasks.get(task_id)
+    task = client.tasks.get(task_id, load_blobs=False)
     runs = task.state == "running" and (task.lease_left_ms or 0) > 0
     if task.state.ended or (runs and not (task.name == VERDICT and task.progress)):
         return ""

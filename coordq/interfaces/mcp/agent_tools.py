@@ -128,7 +128,7 @@ async def task_claim(
 async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
     if task.attempt > 1:
         with suppress(CoordqError):  # the agent has the claim, and must hear of it
-            error = (await ctx.client.tasks.get(task.id)).error or {}
+            error = (await ctx.client.tasks.get(task.id, load_blobs=False)).error or {}
             return str(error.get("message", ""))[:1000]
     return ""
 
@@ -136,7 +136,7 @@ async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
     """Refuses the token of another agent, before `claimed` sets the lease that the token names."""
     with suppress(TaskNotFound):
-        task = await ctx.client.tasks.get(token[:22])
+        task = await ctx.client.tasks.get(token[:22], load_blobs=False)
         if token[23:].partition(".")[0] == str(task.fence):
             ctx.agent_name(task.worker or "")
     claimed = await ctx.client.tasks.claimed(token)

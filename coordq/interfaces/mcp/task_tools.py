@@ -78,7 +78,7 @@ async def flow_run(
 async def _is_flow(ctx: ToolContext, id: str) -> bool:
     """Tells the id of a flow from that of a task. Raises TaskNotFound if it is neither."""
     try:
-        await ctx.client.tasks.get(id)
+        await ctx.client.tasks.get(id, load_blobs=False)
     except TaskNotFound:
         with suppress(FlowNotFound):
             await ctx.client.flows.get(id, steps=False)
@@ -107,7 +107,7 @@ async def task_result(
     if is_flow:
         flow = await client.flows.get(id, steps=False)
         return {"state": flow.state, "steps": flow.total, "steps_left": flow.left, **details}
-    task = await client.tasks.get(id)
+    task = await client.tasks.get(id, load_blobs=False)
     return without_empty(state=task.state, progress=task.progress, **details)
 
 

@@ -21,9 +21,11 @@ from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleCla
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.claim_next import claim_next, from_token
 from coordq.work.claims.model import HeldClaim, check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.flows.large_results import store_result
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
@@ -114,11 +116,12 @@ class AsyncClaimedTask(AsyncAPIBase):
         )
 
     async def finish(self, result: Any = None, *, cost: float | None = None) -> None:
-        """Ends the task with a result: JSON of up to 1 MiB.
+        """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.
 
         cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
 
-        Raises InvalidInput (invalid-value, invalid-limit), PayloadTooLarge. The claim stays held.
+        Raises InvalidInput (invalid-value, invalid-limit), PayloadTooLarge, BlobStoreUnavailable.
+        The claim stays held.
         """
         outcome = self._outcome("succeeded", dump_result(self.claim, result))
         await self._end(outcome, cost, (TaskState.SUCCEEDED,))
@@ -177,12 +180,17 @@ class AsyncClaimedTask(AsyncAPIBase):
         units = None if cost is None else check_units("cost", cost)
         status = await self._renew(self._held.lease_ms, leads_to, units)
         if status.verdict == "ended":
-            _check_repeat(outcome, status)
+            await self._check_repeat(outcome, status)
             return
-        if not await self._commit(replace(outcome, units=units)):
+        body = await store_result(self._engine, self.claim, outcome.body)
+        if not await self._commit(replace(outcome, body=body, units=units)):
             # Either the reply was lost, or another process with the token came first.
-            _check_repeat(outcome, await self._renew(self._held.lease_ms, leads_to))
+            await self._check_repeat(outcome, await self._renew(self._held.lease_ms, leads_to))
         await self._count(outcome, status.ran_ms)
+
+    async def _check_repeat(self, outcome: TaskOutcome, status: ClaimStatus) -> None:
+        stored = await blobs.load(self._engine, status.outcome)
+        _check_repeat(outcome, replace(status, outcome=stored))
 
     async def _renew(
         self, lease_ms: int, may_be: Collection[TaskState] = (), units: float | None = None

@@ -19,9 +19,10 @@ from coordq.errors import (
     invalid_time,
 )
 from coordq.work.claims.calls import Claimant
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.options import to_seconds
-from coordq.work.tasks.payload import PAYLOAD_MAX, dump_args
+from coordq.work.tasks.payload import dump_args
 
 PLAN_ITEMS_QUEUE: Final = "plan-items"
 """The queue of the tasks that stand for claims of a plan's items. No worker serves it."""
@@ -60,10 +61,10 @@ def dump_result(claim: Claim, result: Any) -> bytes:
     Raises InvalidInput (invalid-value), PayloadTooLarge.
     """
     try:
-        return dump_args(claim.name, {"result": result}).removeprefix(b'{"result":')[:-1]
+        return dump_args(claim.name, {"result": result}, VALUE_MAX).removeprefix(b'{"result":')[:-1]
     except PayloadTooLarge as error:
         raise PayloadTooLarge(
-            f"The result of task {claim.id} takes more than {PAYLOAD_MAX:,} bytes as JSON. Store "
+            f"The result of task {claim.id} takes more than {VALUE_MAX:,} bytes as JSON. Store "
             "the data elsewhere and return where it is.",
             **error.facts,
         ) from error

@@ -36,6 +36,7 @@ from coordq.work.flows.status.causes import causing_steps
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
@@ -127,6 +128,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         plan = to_plan(flow, self._shards)
         check_choice("durability", durability, ("primary", "replica"))
         with tracing.sending("run_flow", plan.name) as note:
+            plan = replace(plan, steps=await blobs.store_flow_args(self._engine, plan.steps))
             for call in calls.stage_pages(plan, force=force):
                 await self._engine.run(call)
             note([plan])
@@ -171,7 +173,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         if view.state != TaskState.SUCCEEDED:
             raise flow_failed(view)
         if view.returns:
-            return (view.result,)
+            return (await blobs.load_value(self._engine, view.result),)
         wanted = {
             key: step.id
             for key, step in view.last_steps().items()
@@ -180,7 +182,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
         found: dict[str, Any] = {}
         for ids in chunks(list(wanted.values())):
             tasks = await self._engine.run(queries.notify_on_completion(ids))
-            found |= {task.id: task.result for task in tasks if task is not None}
+            for task in filter(None, tasks):
+                found[task.id] = await blobs.load_value(self._engine, task.result)
         return ({key: found.get(task_id) for key, task_id in wanted.items()},)
 
     async def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
@@ -274,7 +277,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
             step if step.parents or step.is_fallback else replace(step, parents=roots)
             for step in made.steps
         ]
-        for call in calls.add_tasks(flow_id, steps):
+        for call in calls.add_tasks(flow_id, await blobs.store_flow_args(self._engine, steps)):
             await self._engine.run(call)
         return {step.key: step.id for step in steps}
 

@@ -30,7 +30,7 @@ from coordq.work.flows.step import (
     Value,
     inputs_of,
 )
-from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.result_refs import FROM, Ref
 
 Edges = Mapping[Step, EdgeSpec]
@@ -212,10 +212,10 @@ class FlowCompiler:
             return spec.args
         text = to_json(added)
         args = text if spec.args == b"{}" else spec.args[:-1] + b"," + text[1:]
-        if len(args) > PAYLOAD_MAX:
+        if len(args) > VALUE_MAX:
             raise PayloadTooLarge(
                 f"flow {self.flow!r}, {spec.step.key!r}: its arguments take {len(args):,} bytes; "
-                f"{PAYLOAD_MAX:,} are allowed.",
+                f"{VALUE_MAX:,} are allowed.",
                 size=len(args),
             )
         return args

@@ -29,6 +29,7 @@ from typing import Any, NoReturn
 from coordq.base.ids import child_id
 from coordq.errors import InvalidArguments
 from coordq.work.flows.model import EDGES_INTO_MAX, Edge, PlannedStep
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.options import TaskTemplate
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
@@ -95,9 +96,9 @@ def _item_args(args: Mapping[str, Any], index: int, item: Any, name: str) -> byt
     if FROM in item_args:
         _refuse(args, f"item {index} has a field {FROM!r}, which is not a parameter")
     if not args["inputs"]:
-        return dump_args(name, {**args["args"], **item_args})
+        return dump_args(name, {**args["args"], **item_args}, VALUE_MAX)
     inputs = {param: ref for param, ref in args["inputs"].items() if param not in item_args}
-    return dump_args(name, {**args["args"], **item_args, FROM: inputs})
+    return dump_args(name, {**args["args"], **item_args, FROM: inputs}, VALUE_MAX)
 
 
 def _refuse(args: Mapping[str, Any], why: str) -> NoReturn:

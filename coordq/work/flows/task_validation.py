@@ -12,6 +12,7 @@ from coordq.work.flows.model import refuse
 from coordq.work.flows.step import FirstResult, Step, StepFailure, StepGroup, StepResult, Value
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import RESERVED, VERDICT
 from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, to_seconds
 from coordq.work.tasks.payload import dump_args
@@ -118,7 +119,7 @@ class CheckedTaskBuilder:
     def dump(self, name: str, values: Mapping[str, Any], key: str = "") -> bytes:
         """Arguments as JSON. Raises InvalidArguments, InvalidFlow, PayloadTooLarge."""
         try:
-            return dump_args(name, values)
+            return dump_args(name, values, VALUE_MAX)
         except InvalidArguments as error:
             self._refuse_nested_step(key, values)
             raise error from None

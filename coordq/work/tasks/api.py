@@ -23,6 +23,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -33,6 +34,7 @@ from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.operations import list_tasks, wait_for_room
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
@@ -137,6 +139,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         return results
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if len(request.args) > PAYLOAD_MAX:
+            request = await blobs.store_args(self._engine, request)
         result = await self._batcher.get().add(request)
         if result.no_room:
             result = await self._enqueue_when_room(request)
@@ -167,6 +171,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 results = await self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
+                for at, request in enumerate(requests):
+                    if len(request.args) > PAYLOAD_MAX:
+                        requests[at] = await blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 replies = await self._engine.run_many(batch_calls(requests, batches))
                 results = await self._collect_results(requests, batches, replies)
@@ -229,7 +236,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 enqueued = await self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return result_of(await wait(limit))
+                return await blobs.load_value(self._engine, result_of(await wait(limit)))
         return await self.result(enqueued.id, timeout=limit)
 
     async def result(self, task_id: str, *, timeout: float | None = None) -> Any:
@@ -243,7 +250,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return await getattr(self._client, reader).get(task_id)
-        return result
+        return await blobs.load_value(self._engine, result)
 
     async def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
@@ -251,9 +258,16 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     # -- inspect -------------------------------------------------------------------------------
 
-    async def get(self, task_id: str) -> Task:
-        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (await self._engine.run(get_task(task_id))).task
+    async def get(self, task_id: str, *, load_blobs: bool = True) -> Task:
+        """Returns a task as it is now.
+
+        load_blobs: False leaves arguments and results over 1 MiB as references to the blob store.
+
+        Raises TaskNotFound, UnrecognizedData; for large values BlobStoreUnavailable,
+        InvalidSetting (no-blob-store) and CoordqError (blob-lost).
+        """
+        task = (await self._engine.run(get_task(task_id))).task
+        return await blobs.load_task(self._engine, task) if load_blobs else task
 
     async def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -277,7 +291,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Returns up to `limit` tasks, optionally of one state, queue or name.
 
         They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
-        have ended recently.
+        have ended recently. Values in the blob store are not loaded.
         """
         wanted = arguments.state(state)
         return await list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
@@ -291,7 +305,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
-        return (await self.get(task_id)).progress
+        return (await self.get(task_id, load_blobs=False)).progress
 
     def follow(self, task_id: str, *, timeout: float | None = None) -> AsyncIterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.

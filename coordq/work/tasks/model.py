@@ -12,9 +12,10 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final
 
 from coordq.base.ids import created_ms
-from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -187,7 +188,7 @@ def _text_at(fields: list[str], index: int) -> str:
 
 
 def _json(text: bytes) -> Any:
-    return read_json(text) if text else None
+    return read_value(text) if text else None
 
 
 def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra: Any) -> Task:

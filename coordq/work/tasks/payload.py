@@ -13,15 +13,15 @@ from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidArguments, PayloadTooLarge
 
 PAYLOAD_MAX: Final = 1024 * 1024
-"""Bytes of JSON that the arguments, or the result, of a task may take."""
+"""Bytes of JSON that the arguments, or the result, of a task may take in Redis."""
 DEPTH_MAX: Final = 100
 VALUES_MAX: Final = 2**19
-"""PAYLOAD_MAX has no room for more; the check ends for a list that contains itself many times."""
+"""Values in containers that occur again: the check ends for a list that contains itself."""
 
 _FLAT: Final = frozenset({str, int, bool, type(None)})
 
 
-def dump_args(name: str, args: Any) -> bytes:
+def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
     """Write `args`, a mapping of parameter names to values, as compact JSON.
 
     Raises InvalidArguments, PayloadTooLarge.
@@ -37,9 +37,9 @@ def dump_args(name: str, args: Any) -> bytes:
         text = to_json(args)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise _refused(name, _reason(error)) from error
-    if len(text) > PAYLOAD_MAX:
+    if len(text) > size_max:
         raise PayloadTooLarge(
-            f"The arguments of task {name!r} take {len(text):,} bytes as JSON; {PAYLOAD_MAX:,} are "
+            f"The arguments of task {name!r} take {len(text):,} bytes as JSON; {size_max:,} are "
             "allowed. Store the data elsewhere and pass where it is.",
             size=len(text),
         )
@@ -72,14 +72,17 @@ def _reason(error: Exception) -> str:
 def _check_value(name: str, path: str, value: Any) -> None:
     """Raise InvalidArguments for a value that json would change without a word, or fail on."""
     stack, values_left = [(path, value, 1)], VALUES_MAX
+    seen: set[int] = set()
     while stack:
         item_path, item, depth = stack.pop()
         inside = _items_in(name, item_path, item)
-        values_left -= len(inside)
+        if inside:
+            values_left -= len(inside) if id(item) in seen else 0
+            seen.add(id(item))
         if depth > DEPTH_MAX:
             raise _refused(name, f"{item_path[:60]} is nested more than {DEPTH_MAX} levels deep")
         if values_left < 0:
-            raise _refused(name, f"{path} holds more than {VALUES_MAX:,} values")
+            raise _refused(name, f"{path} holds more than {VALUES_MAX:,} values in repeated parts")
         stack += [
             (inner_path, inner, depth + 1)
             for inner_path, inner in inside

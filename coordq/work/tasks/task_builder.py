@@ -12,6 +12,7 @@ from coordq.base.ids import new_id, shard_of
 from coordq.engine.batch_calls import BatchCalls
 from coordq.engine.call import Call
 from coordq.errors import InvalidArguments, InvalidOption
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.options import BatchKey, TaskTemplate, TaskTemplateCache
@@ -38,6 +39,7 @@ class TaskBuilder:
     ) -> TaskRequest:
         """Builds the request for one task. Raises InvalidInput and its subclasses.
 
+        Pass it through `blobs.store_args` before it is sent.
         near: the id of a task whose shard it shares, if it can.
         """
         templates = self._templates
@@ -45,12 +47,12 @@ class TaskBuilder:
         if tracing.tracer is not None or current_claims.get():
             template = self._with_trace(template)
         if not options and self.shards == 1:
-            return TaskRequest(new_id(0), template, dump_args(name, args), mailbox)
+            return TaskRequest(new_id(0), template, dump_args(name, args, VALUE_MAX), mailbox)
         if task_id := options.get("id"):
             check_given_id(task_id, template.spec, self.shards)
         else:
             task_id = new_id(shard_of_task(template.spec, self.shards, near=near))
-        return TaskRequest(task_id, template, dump_args(name, args), mailbox)
+        return TaskRequest(task_id, template, dump_args(name, args, VALUE_MAX), mailbox)
 
     def _with_trace(self, template: TaskTemplate) -> TaskTemplate:
         """Adds the current trace context. Tasks of a bulk get one object, to be sent as a group."""

@@ -33,7 +33,7 @@ INT_BITS_MAX: Final = 14_000
 EXTRA: Final = "**"
 """Stands for the arguments that **kwargs takes."""
 VALUES_MAX: Final = 2**20
-"""Single values in one argument; the size limit has no room for more."""
+"""Values in containers that occur again: the check ends for a list that contains itself."""
 CONFIG: Final = {
     "extra": "forbid",
     "allow_inf_nan": False,
@@ -60,6 +60,7 @@ def check_json(value: object, *, exact: bool) -> None:
     """
     other_type = ""
     stack, left = [(value, 1)], VALUES_MAX
+    seen: set[int] = set()
     while stack:
         item, depth = stack.pop()
         inner = _check_value(item, exact=exact)
@@ -71,9 +72,10 @@ def check_json(value: object, *, exact: bool) -> None:
             raise NotJSONSerializable(
                 f"it is nested more than {DEPTH_MAX} levels deep, or contains itself"
             )
-        left -= len(inner)
+        left -= len(inner) if id(item) in seen else 0
+        seen.add(id(item))
         if left < 0:
-            raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values")
+            raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values in repeated parts")
         stack.extend((part, depth + 1) for part in inner)
     if other_type:
         raise NotJSONSerializable(

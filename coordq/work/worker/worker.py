@@ -22,6 +22,7 @@ from coordq.base.settings import get as get_setting
 from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import Call
+from coordq.errors import BlobStoreUnavailable, CoordqError
 from coordq.work.process import logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
 from coordq.work.process.main_process import run_main
@@ -29,6 +30,8 @@ from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
 from coordq.work.process.redis_outages import last_call
 from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.process.spawner_link import SpawnerLink
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.blobs.stores import has_store, open_store
 from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters, reload, remote_commands
 from coordq.work.worker.burst import Burst
@@ -52,6 +55,7 @@ if TYPE_CHECKING:
 REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
 LAST_CALLS_S: Final = 3.0
+SWEEP_S: Final = 5.0
 CUT_OFF_BEATS: Final = 2
 """After so many intervals without an answer of Redis it says so by gossip."""
 
@@ -101,6 +105,8 @@ class Worker:
 
     async def _run(self) -> int:
         settings, address = self._settings, self._engine.address
+        if has_store(address):
+            open_store(address)  # a wrong setting is refused at the start
         self._child_pool = ChildPool(
             # In a child, the application may change the environment and the working directory.
             replace(settings, url=address.with_shards, namespace=address.namespace),
@@ -158,6 +164,8 @@ class Worker:
         if store_url := settings.consensus or get_setting("CONSENSUS"):
             guard = features.load_part("majority_guard")(self._engine, store_url, name=self._name)
             self._loops.start(guard.run())
+        if has_store(self._engine.address):
+            self._loops.keep_running(self._sweep_blobs)
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
@@ -172,6 +180,19 @@ class Worker:
             pluralize(settings.processes, "child process"),
             self._engine.address,
         )
+
+    async def _sweep_blobs(self) -> None:
+        """Delete the large values of tasks that are gone."""
+        while True:
+            for shard in range(self._engine.shards):
+                try:
+                    while await blobs.sweep(self._engine, shard):
+                        pass
+                except BlobStoreUnavailable as error:
+                    _log.warning("unused large values are deleted later: %s", error)
+                except CoordqError as error:  # the heartbeat reports an outage of Redis
+                    _log.debug("unused large values are deleted later: %s", error)
+            await asyncio.sleep(SWEEP_S)
 
     def _on_failure(self, error: BaseException) -> None:
         """Stop the worker when one of its loops fails, rather than go on without it."""

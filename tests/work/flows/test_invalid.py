@@ -153,7 +153,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("b", [1]), "invalid-flow", "arguments are a mapping by p"),  # type: ignore[arg-type]
     (lambda f: f.task("b", {"x": {1}}), "invalid-arguments", "x is set, which is not JSON"),
     (lambda f: f.task("b", {"x": math.nan}), "invalid-arguments", "NaN and infinity are not JSON"),
-    (lambda f: f.task("b", {"x": "y" * 2**20}), "payload-too-large", "1,048,576 are allowed"),
+    (lambda f: f.task("b", {"x": "y" * 2**26}), "payload-too-large", "67,108,864 are allowed"),
     (lambda f: f.task("b", {"$from": {}}), "invalid-flow", "'$from' is not a parameter"),
     (
         lambda f: f.task("b", {"x": {"y": [f.task("a")]}}),

@@ -37,6 +37,7 @@ from coordq.work.flows.lookup import delete_flow
 from coordq.work.flows.model import FlowPlan
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
 from coordq.work.tasks.calls.claim import claim_one
@@ -108,6 +109,7 @@ class ItemRuns:
         self, start: ItemStart, flow: FlowPlan, options: TaskOptions
     ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
+        flow = replace(flow, steps=await blobs.store_flow_args(self._engine, flow.steps))
         for call in calls.stage_pages(flow, force=options.force):
             await self._engine.run(call)
         result = await self._engine.run(self.start_flow_call(start, flow, options))

@@ -29,6 +29,7 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.result_refs import FROM
@@ -130,6 +131,7 @@ class VerdictsAPI(APIBase):
         InvalidOption for a task without a quorum, and Conflict for one that has not ended.
         """
         task = (self._engine.run(queries.get_task(task_id))).task
+        task = blobs.load_task(self._engine, task)
         has_inputs = task.spec.flow and FROM in (task.args or ())
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:

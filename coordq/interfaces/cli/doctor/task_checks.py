@@ -94,7 +94,7 @@ def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
     """Yields the newest tasks of a list. It also holds entries of tasks that were cancelled."""
     for entry in client.engine.execute(shard, "LRANGE", key, -PAGE, -1):
         with suppress(TaskNotFound, UnrecognizedData):
-            task = client.tasks.get(entry[:_ID_LENGTH].decode(errors="replace"))
+            task = client.tasks.get(entry[:_ID_LENGTH].decode(errors="replace"), load_blobs=False)
             if task.state == "ready":
                 yield task
 

@@ -20,9 +20,11 @@ from coordq.errors import CoordqError, InvalidOption, RedisUnreachable, StaleCla
 from coordq.work.claims._sync.claim_next import claim_next, from_token
 from coordq.work.claims.calls import ClaimStatus, renew_claim
 from coordq.work.claims.model import HeldClaim, check_lease, claim_lost, dump_result, make_claimant
+from coordq.work.flows._sync.large_results import store_result
 from coordq.work.limits.model import check_units
 from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
@@ -111,11 +113,12 @@ class ClaimedTask(APIBase):
         return self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
 
     def finish(self, result: Any = None, *, cost: float | None = None) -> None:
-        """Ends the task with a result: JSON of up to 1 MiB.
+        """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.
 
         cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
 
-        Raises InvalidInput (invalid-value, invalid-limit), PayloadTooLarge. The claim stays held.
+        Raises InvalidInput (invalid-value, invalid-limit), PayloadTooLarge, BlobStoreUnavailable.
+        The claim stays held.
         """
         outcome = self._outcome("succeeded", dump_result(self.claim, result))
         self._end(outcome, cost, (TaskState.SUCCEEDED,))
@@ -174,12 +177,17 @@ class ClaimedTask(APIBase):
         units = None if cost is None else check_units("cost", cost)
         status = self._renew(self._held.lease_ms, leads_to, units)
         if status.verdict == "ended":
-            _check_repeat(outcome, status)
+            self._check_repeat(outcome, status)
             return
-        if not self._commit(replace(outcome, units=units)):
+        body = store_result(self._engine, self.claim, outcome.body)
+        if not self._commit(replace(outcome, body=body, units=units)):
             # Either the reply was lost, or another process with the token came first.
-            _check_repeat(outcome, self._renew(self._held.lease_ms, leads_to))
+            self._check_repeat(outcome, self._renew(self._held.lease_ms, leads_to))
         self._count(outcome, status.ran_ms)
+
+    def _check_repeat(self, outcome: TaskOutcome, status: ClaimStatus) -> None:
+        stored = blobs.load(self._engine, status.outcome)
+        _check_repeat(outcome, replace(status, outcome=stored))
 
     def _renew(
         self, lease_ms: int, may_be: Collection[TaskState] = (), units: float | None = None

@@ -8,6 +8,7 @@ back expired claims, promotes what is due, and runs the built-in steps of flows.
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 import re
@@ -28,14 +29,14 @@ from coordq.engine import agent_keys, keys
 from coordq.engine.call import blocking
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
+    BlobStoreUnavailable,
     Conflict,
     CoordqError,
-    InvalidArguments,
+    InvalidInput,
     InvalidOption,
     QueueFull,
     RedisFull,
     RedisUnreachable,
-    Refused,
     StaleClaim,
     TooFewAnswers,
     UnrecognizedData,
@@ -53,7 +54,9 @@ from coordq.work.claims.calls import (
     routes_of,
 )
 from coordq.work.claims.model import LEASE_MAX_MS, HeldClaim, claim_lost, dump_result
+from coordq.work.flows._sync.large_results import store_result
 from coordq.work.flows.resolve_inputs import resolve
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.builtin_names import SYNTHESIZE
 from coordq.work.tasks.calls.claim import (
     LEASE_MS,
@@ -67,7 +70,6 @@ from coordq.work.tasks.calls.claim import (
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import unrecognized_record
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits
@@ -84,12 +86,13 @@ ACTIVE_MS: Final = 60_000
 RECLAIM_MAX: Final = 100
 """As many expired leases as tasks/list_ready_routes looks at."""
 FULL_DELAY_MS: Final = 1000
-"""A built-in step that found no room is tried again after so long."""
+"""A task that found no room, or no blob store that works, is tried again after so long."""
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 100
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
+_log = logging.getLogger("coordq.client")
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
 
 
@@ -192,10 +195,12 @@ def _prepare(engine: Engine, granted: Claim) -> Claim | None:
         if ready.name not in FLOW_STEPS:
             return ready
         kind, body = "succeeded", dump_result(ready, _run_flow_step(engine, ready))
-    except (RedisFull, QueueFull):
+        body = store_result(engine, ready, body)
+    except (RedisFull, QueueFull, BlobStoreUnavailable) as error:
+        _log.warning("task %s (%s) is put off: %s", granted.id, granted.name, error)
         kind, body, delay_ms = "snooze", b"", FULL_DELAY_MS
-    except (*_FINAL_ERRORS, Refused) as error:
-        if not is_error(error, *_FINAL_ERRORS, "flow-ended", "dependency-cycle"):
+    except (*_FINAL_ERRORS, CoordqError) as error:
+        if not is_error(error, *_FINAL_ERRORS, "flow-ended", "dependency-cycle", "blob-lost"):
             raise
         reason = error.code if isinstance(error, CoordqError) else UnrecognizedData.code
         kind, body = "failed", error_body(error, reason)
@@ -212,7 +217,8 @@ def _run_flow_step(engine: Engine, step: Claim) -> Any:
     if step.name == SYNTHESIZE:
         return run_synthesis(read_json(step.args))
     made = expand(step.id, read_json(step.args))
-    for call in add_tasks(step.spec.flow, made.steps, made.edges, added_by=step.key):
+    steps = blobs.store_flow_args(engine, made.steps)
+    for call in add_tasks(step.spec.flow, steps, made.edges, added_by=step.key):
         engine.run(call)
     return made.result
 
@@ -236,22 +242,20 @@ def from_token(engine: Engine, token: object) -> HeldClaim:
 
 
 def with_inputs(engine: Engine, claim: Claim) -> Claim:
-    """Fills in the results of other tasks. Raises InvalidArguments, UnrecognizedData."""
+    """Loads large arguments, and fills in the results of other tasks.
+
+    Raises InvalidArguments, UnrecognizedData, and the errors of `blobs.load`.
+    """
     if claim.unreadable or not claim.args.startswith(b"{"):
         raise unrecognized_record(claim.id)
-    plan = resolve(claim.args)
     try:
+        plan = resolve(blobs.load(engine, claim.args, patient=False))
         ids = next(plan)
         while True:
-            records: dict[str, bytes | None] = {}
-            for group in by_shard(sorted(ids)):
-                shard = shard_of(group[0])
-                names = [keys.task(keys.root(engine.namespace, shard), one) for one in group]
-                records |= zip(group, engine.execute(shard, "MGET", *names), strict=True)
-            ids = plan.send(records)
+            ids = plan.send(blobs.read_with_results(engine, ids, patient=False))
     except StopIteration as end:
         return replace(claim, args=end.value)
-    except InvalidArguments:
+    except InvalidInput:
         raise
     except READ_ERRORS as error:
         raise unrecognized_record(claim.id) from error

@@ -35,6 +35,7 @@ from coordq.work.flows.status.causes import causing_steps
 from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
@@ -126,6 +127,7 @@ class FlowsAPI(APIBase):
         plan = to_plan(flow, self._shards)
         check_choice("durability", durability, ("primary", "replica"))
         with tracing.sending("run_flow", plan.name) as note:
+            plan = replace(plan, steps=blobs.store_flow_args(self._engine, plan.steps))
             for call in calls.stage_pages(plan, force=force):
                 self._engine.run(call)
             note([plan])
@@ -170,7 +172,7 @@ class FlowsAPI(APIBase):
         if view.state != TaskState.SUCCEEDED:
             raise flow_failed(view)
         if view.returns:
-            return (view.result,)
+            return (blobs.load_value(self._engine, view.result),)
         wanted = {
             key: step.id
             for key, step in view.last_steps().items()
@@ -179,7 +181,8 @@ class FlowsAPI(APIBase):
         found: dict[str, Any] = {}
         for ids in chunks(list(wanted.values())):
             tasks = self._engine.run(queries.notify_on_completion(ids))
-            found |= {task.id: task.result for task in tasks if task is not None}
+            for task in filter(None, tasks):
+                found[task.id] = blobs.load_value(self._engine, task.result)
         return ({key: found.get(task_id) for key, task_id in wanted.items()},)
 
     def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
@@ -271,7 +274,7 @@ class FlowsAPI(APIBase):
             step if step.parents or step.is_fallback else replace(step, parents=roots)
             for step in made.steps
         ]
-        for call in calls.add_tasks(flow_id, steps):
+        for call in calls.add_tasks(flow_id, blobs.store_flow_args(self._engine, steps)):
             self._engine.run(call)
         return {step.key: step.id for step in steps}
 

@@ -15,6 +15,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, RedisUnreachable
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.options import to_seconds
@@ -34,10 +35,11 @@ def enqueue_after(
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
     parents = _ids(options[OPTION])
-    calls = [
-        after(builder, name, args, {**options, OPTION: parents, **own})
+    checked = [
+        _checked(builder, name, args, {**options, OPTION: parents, **own})
         for name, args, own in map(split_item, items)
     ]
+    calls = [_call(blobs.store_args(engine, one), parents, delay) for one, delay in checked]
     shards = {call.shard for call in calls}
     for parent in parents:
         if shards - {shard_of(parent)}:  # the calls cannot see that it is missing
@@ -52,14 +54,10 @@ def enqueue_after(
     return results
 
 
-def after(
+def _checked(
     builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
-) -> Call[EnqueueResult]:
-    """Makes the call that enqueues a task after those that options["depends_on"] names.
-
-    Raises InvalidInput and its subclasses. The reply raises TaskNotFound for an unknown one of
-    those.
-    """
+) -> tuple[TaskRequest, int]:
+    """Returns a request and its delay in milliseconds. Raises InvalidInput and its subclasses."""
     own = {option: value for option, value in options.items() if option not in (OPTION, "delay")}
     for option, why in _INCOMPATIBLE.items():
         if own.get(option) is not None:
@@ -69,8 +67,7 @@ def after(
     parents = _ids(options[OPTION])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
     check_shards_exist(parents, builder.shards)
-    request = builder.build(name, args, own, near=parents[0])
-    return _call(request, parents, delay_ms)
+    return builder.build(name, args, own, near=parents[0]), delay_ms
 
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:

@@ -23,6 +23,7 @@ from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.operations import list_tasks, wait_for_room
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -32,6 +33,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
@@ -136,6 +138,8 @@ class TasksAPI(APIBase):
         return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if len(request.args) > PAYLOAD_MAX:
+            request = blobs.store_args(self._engine, request)
         result = self._batcher.get().add(request)
         if result.no_room:
             result = self._enqueue_when_room(request)
@@ -166,6 +170,9 @@ class TasksAPI(APIBase):
                 results = self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
+                for at, request in enumerate(requests):
+                    if len(request.args) > PAYLOAD_MAX:
+                        requests[at] = blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 replies = self._engine.run_many(batch_calls(requests, batches))
                 results = self._collect_results(requests, batches, replies)
@@ -228,7 +235,7 @@ class TasksAPI(APIBase):
                 enqueued = self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return result_of(wait(limit))
+                return blobs.load_value(self._engine, result_of(wait(limit)))
         return self.result(enqueued.id, timeout=limit)
 
     def result(self, task_id: str, *, timeout: float | None = None) -> Any:
@@ -242,7 +249,7 @@ class TasksAPI(APIBase):
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return getattr(self._client, reader).get(task_id)
-        return result
+        return blobs.load_value(self._engine, result)
 
     def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
@@ -250,9 +257,16 @@ class TasksAPI(APIBase):
 
     # -- inspect -------------------------------------------------------------------------------
 
-    def get(self, task_id: str) -> Task:
-        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (self._engine.run(get_task(task_id))).task
+    def get(self, task_id: str, *, load_blobs: bool = True) -> Task:
+        """Returns a task as it is now.
+
+        load_blobs: False leaves arguments and results over 1 MiB as references to the blob store.
+
+        Raises TaskNotFound, UnrecognizedData; for large values BlobStoreUnavailable,
+        InvalidSetting (no-blob-store) and CoordqError (blob-lost).
+        """
+        task = (self._engine.run(get_task(task_id))).task
+        return blobs.load_task(self._engine, task) if load_blobs else task
 
     def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -276,7 +290,7 @@ class TasksAPI(APIBase):
         """Returns up to `limit` tasks, optionally of one state, queue or name.
 
         They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
-        have ended recently.
+        have ended recently. Values in the blob store are not loaded.
         """
         wanted = arguments.state(state)
         return list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
@@ -290,7 +304,7 @@ class TasksAPI(APIBase):
 
     def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
-        return (self.get(task_id)).progress
+        return (self.get(task_id, load_blobs=False)).progress
 
     def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.

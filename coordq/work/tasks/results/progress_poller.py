@@ -9,6 +9,7 @@ poll for all. So a follower that is slow or gone costs nothing, and nothing pile
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -22,6 +23,8 @@ from coordq.engine.async_concurrency import Lock, lock_scope, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.model import Task, TaskState, read_task, task_not_found
 from coordq.work.tasks.progress import parse_progress
 from coordq.work.tasks.results.completion import CompletionKind
@@ -72,6 +75,9 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
     def _ended(self, snapshot: T) -> bool:
         raise NotImplementedError
 
+    async def _loaded(self, snapshot: T) -> T:
+        return snapshot
+
     async def follow(self, subject: str, timeout: float | None) -> AsyncIterator[T]:
         """Yields a snapshot now and after each change, until the task or flow has ended."""
         polls = self._sequences.setdefault(lock_scope(), AsyncPollSequence())
@@ -82,7 +88,7 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             late = timeout is not None and monotonic() - began >= timeout
             if (key := self._change_key(snapshot)) != last:
                 last = key
-                yield snapshot
+                yield await self._loaded(snapshot)
             if self._ended(snapshot):
                 return
             if late:
@@ -141,6 +147,10 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
                 texts = await self._engine.execute(shard, "MGET", *names)
                 found.update(zip(chunk, map(_task, chunk, texts[::2], texts[1::2]), strict=True))
         return found
+
+    async def _loaded(self, snapshot: Task) -> Task:
+        args = None if isinstance(snapshot.args, BlobReference) else snapshot.args
+        return await blobs.load_task(self._engine, replace(snapshot, args=args))
 
     def _change_key(self, snapshot: Task) -> object:
         # A task can go from one wait to the next between two polls.

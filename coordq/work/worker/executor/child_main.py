@@ -32,7 +32,10 @@ from coordq.work.process import exit_deadline
 from coordq.work.process.main_process import main_runner
 from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.process.redis_outages import last_call
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.blobs.stores import has_store
 from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child_metrics import ChildMetrics
@@ -46,7 +49,6 @@ from coordq.work.worker.executor.containment.process_exit import exit_now, force
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.executor import Executor
-from coordq.work.worker.executor.input_loader import InputLoader
 from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
@@ -177,6 +179,7 @@ class ChildMain:
             reporter=self._reporter,
             provider=self._clients.get,
             threads=settings.threads or settings.concurrency,
+            result_max=VALUE_MAX if has_store(engine.address) else PAYLOAD_MAX,
             isolation=Isolation(
                 settings.targets, settings.url, engine.namespace, engine.shards, settings.consensus
             ),
@@ -197,7 +200,7 @@ class ChildMain:
             self._claim_table,
             executor=executor,
             reporter=self._reporter,
-            input_loader=InputLoader(engine),
+            engine=engine,
             timeouts_ms={name: handler.timeout_ms for name, handler in handlers.items()},
             delays_s={name: one.batch.delay_s for name, one in handlers.items() if one.batch},
             times=times,

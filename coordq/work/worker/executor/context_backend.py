@@ -26,6 +26,7 @@ from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.options import to_seconds
@@ -33,7 +34,6 @@ from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
-from coordq.work.worker.executor.input_loader import read_records
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import Edge, PlannedStep
@@ -74,6 +74,14 @@ class ContextBackend:
         if not await self._engine.run(task_data.checkpoint(claim.key, body)):
             await self._lost(claim)
 
+    async def store_blob(self, claim: Any, body: bytes, /) -> bytes:
+        """Return what Redis holds for a value of the claim's task: a reference, if it is large."""
+        return await blobs.store(self._engine, claim.id, body, f"A result in task {claim.name!r}")
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """Return the value for what `store_blob` has returned."""
+        return await blobs.load(self._engine, text)
+
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
         if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
@@ -93,7 +101,7 @@ class ContextBackend:
         if claim.spec.flow and not child.detached:
             from coordq.work.worker.executor.flow_calls import add_step
 
-            call = add_step(claim, child, task_id)
+            call = await add_step(self._engine, claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
@@ -109,13 +117,13 @@ class ContextBackend:
                     "key. Call ctx.wait_for first, and then spawn.",
                     option="unique",
                 )
-            order = order._replace(id=task_id)
+            order = await blobs.store_args(self._engine, order._replace(id=task_id))
             call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
         task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(id=task_id)
+        order = await blobs.store_args(self._engine, order._replace(id=task_id))
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
@@ -147,6 +155,7 @@ class ContextBackend:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
 
+        steps = await blobs.store_flow_args(self._engine, steps)
         try:
             for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
@@ -160,7 +169,7 @@ class ContextBackend:
         try:
             wanted = next(plan)
             while True:
-                wanted = plan.send(await read_records(self._engine, wanted))
+                wanted = plan.send(await blobs.read_with_results(self._engine, wanted))
         except StopIteration as end:
             found: dict[str, ParentOutcome] = end.value
         return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}

@@ -26,7 +26,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments
+from coordq.errors import CoordqError, InvalidArguments
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -219,13 +219,13 @@ class Executor:
             return outcome
         return replace(outcome, units=run.ctx.spent)
 
-    async def refuse(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
-        """The outcome of a claim whose arguments cannot be loaded, without a run."""
+    async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
+        """The outcome of a claim whose arguments cannot be loaded, or result cannot be stored."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._call_end_hooks(run, outcomes.invalid_arguments(claim, error), error)
+        return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
 
     def _mode_of(self, name: str) -> _ExecutionMode | None:
         handler = self.handlers.get(name)
@@ -285,7 +285,7 @@ class Executor:
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
         """Run a handler whose result counts only when a second agent agrees."""
-        body = result_validation.saved_result(run.claim)
+        body = saved = result_validation.saved_result(run.claim)
         if body is None:
             outcome = await self._run_with_middleware(run, arguments)
             if outcome is None or outcome.kind != "succeeded":
@@ -296,6 +296,12 @@ class Executor:
         spent = None if run.ctx is None else run.ctx.spent
         ctx = self._context(run, awaited=True)
         ctx.spent = spent
+        backend = self._context_backend
+        if saved is None:
+            stored = await backend.store_blob(run.claim, body) if backend else body
+            await ctx.checkpoint({result_validation.MARK: stored.decode()})
+        elif backend:
+            body = await backend.load_blob(saved)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
@@ -317,8 +323,9 @@ class Executor:
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
         body = run.handler.dump_result(value)
-        if len(body) > self._result_max:
-            raise outcomes.too_large(run.claim.name, len(body), self._result_max)
+        most = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
+        if len(body) > most:
+            raise outcomes.too_large(run.handler, len(body), most)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     def _context(

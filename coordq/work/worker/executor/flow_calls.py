@@ -7,17 +7,20 @@ from __future__ import annotations
 
 from typing import Any
 
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.work.flows.calls import add_dependent_task, add_tasks
 from coordq.work.flows.model import Edge, PlannedStep
 from coordq.work.flows.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.enqueue import TaskRequest
 
 
-def add_step(claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
+async def add_step(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
     """The call that adds a child to the claim's flow. Raises the InvalidInput errors."""
-    (call,) = add_tasks(claim.spec.flow, [_flow_step(claim, child, task_id)])
+    steps = await blobs.store_flow_args(engine, [_flow_step(claim, child, task_id)])
+    (call,) = add_tasks(claim.spec.flow, steps)
     return call
 
 

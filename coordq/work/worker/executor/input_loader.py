@@ -14,11 +14,12 @@ from dataclasses import replace
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
 from coordq.work.flows.resolve_inputs import INPUTS_MARKER, Plan, resolve
 from coordq.work.handlers.wait_state import read_saved_state
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.calls.task_data import get_checkpoints
@@ -28,18 +29,7 @@ Waiting = tuple[Claim, asyncio.Future[Claim]]
 
 def needs_inputs(claim: Claim) -> bool:
     """Whether inputs or saved state must be loaded before a claim can run."""
-    return claim.has_checkpoint or INPUTS_MARKER in claim.args
-
-
-async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:
-    """The records of tasks on any shards; None for those without one."""
-    found: dict[str, bytes | None] = {}
-    for group in by_shard(sorted(ids)):
-        shard = shard_of(group[0])
-        root = keys.root(engine.namespace, shard)
-        texts = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
-        found |= zip(group, texts, strict=True)
-    return found
+    return claim.has_checkpoint or INPUTS_MARKER in claim.args or claim.args.startswith(MARK)
 
 
 class InputLoader:
@@ -53,8 +43,11 @@ class InputLoader:
     async def load(self, claim: Claim) -> Claim:
         """The claim with its inputs among the arguments, and with the task's saved state.
 
-        Raises InvalidArguments if an input cannot be loaded, and the errors of the engine.
+        Raises InvalidArguments if an input cannot be loaded, and the errors of the engine and of
+        `blobs.load`.
         """
+        if claim.args.startswith(MARK):
+            claim = replace(claim, args=await blobs.load(self._engine, claim.args, patient=False))
         loop = asyncio.get_running_loop()
         if not self._waiting:
             loop.call_soon(self._start)
@@ -90,10 +83,27 @@ class InputLoader:
             plan = resolve(one[0].args)
             _advance(one, plan, None, open_)
         while open_:
-            found = await read_records(self._engine, {task for _, _, ids in open_ for task in ids})
+            found = await blobs.read_records(
+                self._engine, {task for *_, ids in open_ for task in ids}
+            )
+            large = {task for task, record in found.items() if record and MARK in record}
             step, open_ = open_, []
-            for one, plan, _ in step:
+            for one, plan, ids in step:
+                if large.isdisjoint(ids):
+                    _advance(one, plan, found, open_)
+                else:
+                    self._tasks.start(self._resolve_alone(one, plan, ids))
+
+    async def _resolve_alone(self, one: Waiting, plan: Plan, ids: Collection[str]) -> None:
+        """Finish a plan that needs the blob store, whose delays and errors concern only it."""
+        open_ = [(one, plan, ids)]
+        try:
+            while open_:
+                found = await blobs.read_with_results(self._engine, open_.pop()[2], patient=False)
                 _advance(one, plan, found, open_)
+        except Exception as error:  # noqa: BLE001 - raised where the claim is awaited
+            if not one[1].done():
+                one[1].set_exception(error)
 
 
 def _with_state(one: Waiting, kept: dict[str, dict[str, bytes]]) -> Waiting:

@@ -28,6 +28,7 @@ from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, PayloadTooLarge, is_error
 from coordq.work.handlers.middleware import AttemptError
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
@@ -152,8 +153,10 @@ def _final_reason(error: BaseException) -> str:
         return "deadline"
     if isinstance(error, CoordqError) and is_error(
         error,
+        "blob-lost",
         "blocking-wait",
         "hop-limit-exceeded",
+        "no-blob-store",
         "question-cycle",
         "result-not-json",
         "result-too-large",
@@ -163,11 +166,13 @@ def _final_reason(error: BaseException) -> str:
     return ""
 
 
-def too_large(task: str, size: int, most: int) -> PayloadTooLarge:
+def too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
     """The error for a result of `size` bytes where `most` are allowed."""
+    advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
+    if handler.handles_messages or most == VALUE_MAX:
+        advice = "Store the data elsewhere and return where it is"
     return PayloadTooLarge(
-        f"task {task!r} returned {size:,} bytes of JSON; {most:,} are allowed. Store the data"
-        " elsewhere and return where it is.",
+        f"task {handler.name!r} returned {size:,} bytes of JSON; {most:,} are allowed. {advice}.",
         code="result-too-large",
         size=size,
     )

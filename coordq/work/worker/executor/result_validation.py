@@ -36,13 +36,11 @@ def saved_result(claim: Claim) -> bytes | None:
 
 
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:
-    """Return when the second agent accepts a result. ctx: one whose calls are awaited.
+    """Return when the second agent accepts a saved result. ctx: one whose calls are awaited.
 
     Raises Suspended until there is a verdict, CoordqError (result-rejected) if it is bad, and the
     errors of waiting for a task.
     """
-    if saved_result(claim) is None:
-        await ctx.checkpoint({MARK: body.decode()})
     key = f"{TASK}-{hashlib.sha256(body).hexdigest()[:16]}"
     question = {"task": ctx.name, "args": read_json(claim.args), "result": read_json(body)}
     task_id = await ctx.spawn(TASK, question, key=key, role=role)

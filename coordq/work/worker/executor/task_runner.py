@@ -10,13 +10,16 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final, Protocol
 
-from coordq.base import clock, metrics
+from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.errors import InvalidArguments, UnrecognizedData
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.execution import is_current_task
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
@@ -51,8 +54,8 @@ class TaskExecutorProtocol(Protocol):
     def cancel(self, member: str, reason: Any, /) -> Any:
         """Tell the handler of a claim to stop: cancelled, deadline, shutdown or lost."""
 
-    async def refuse(self, claim: Any, error: InvalidArguments, /) -> TaskOutcome:
-        """End a claim whose arguments cannot be loaded, without a run."""
+    async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
+        """End a claim whose arguments cannot be loaded, or whose result cannot be stored."""
 
 
 class TaskRunner:
@@ -65,7 +68,7 @@ class TaskRunner:
         *,
         executor: TaskExecutorProtocol,
         reporter: ProgressReporter,
-        input_loader: InputLoader,
+        engine: AsyncEngine,
         timeouts_ms: Mapping[str, int],
         delays_s: Mapping[str, float],
         times: TimeAccounting,
@@ -78,7 +81,8 @@ class TaskRunner:
         self._claim_table = claim_table
         self._executor = executor
         self._reporter = reporter
-        self._input_loader = input_loader
+        self._engine = engine
+        self._input_loader = InputLoader(engine)
         self._timeouts_ms = timeouts_ms
         self._delays_s = delays_s
         """How long a task may wait for its batch to fill, before its timeout begins."""
@@ -135,9 +139,9 @@ class TaskRunner:
             active.claim = await self._input_loader.load(claim)
         except asyncio.CancelledError:
             return self._finish(active, None, commit)
-        except InvalidArguments as error:
-            return self._finish(active, await self._executor.refuse(claim, error), commit)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
+                return self._finish(active, await self._executor.refuse(claim, error), commit)
             if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
                 return self._fail_unreadable(active, str(error), commit)
             _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
@@ -234,7 +238,24 @@ class TaskRunner:
         self._times.add_run(active.took_s)
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
+        if outcome is not None and len(outcome.body) > PAYLOAD_MAX and outcome.kind == "succeeded":
+            outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
+
+    async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome | None:
+        """Put a large result into the blob store. During an outage it waits, without a timeout."""
+        active.waiting = True
+        self._slots.set_phase(active, ClaimPhase.WAITING)
+        try:
+            store = features.load_part("store_result")
+            return replace(outcome, body=await store(self._engine, active.claim, outcome.body))
+        except asyncio.CancelledError:
+            return None
+        except InvalidInput as error:
+            return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
+        except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            _log.error("task %s: storing its result failed: %s", outcome.id, error)
+            return replace(snoozed(active.claim, INPUTS_RETRY_S), units=outcome.units)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
         active.ended = True

@@ -36,6 +36,7 @@ from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows.model import FlowPlan
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.tasks._sync import operations
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
 from coordq.work.tasks.calls.claim import claim_one
@@ -105,6 +106,7 @@ class ItemRuns:
 
     def start_flow(self, start: ItemStart, flow: FlowPlan, options: TaskOptions) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
+        flow = replace(flow, steps=blobs.store_flow_args(self._engine, flow.steps))
         for call in calls.stage_pages(flow, force=options.force):
             self._engine.run(call)
         result = self._engine.run(self.start_flow_call(start, flow, options))

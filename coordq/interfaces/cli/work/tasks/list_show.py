@@ -114,7 +114,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
     try:
         with pointing_to_flow(cli.client, task_id, "show"):
-            task = cli.client.tasks.get(task_id)
+            task = cli.client.tasks.get(task_id, load_blobs=False)
     except TaskNotFound as error:
         show_job(cli, find_rq_job(cli.client, task_id, error))
         return
@@ -169,7 +169,7 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
     """
     printed = cli.client.tasks.logs(task_id)
     if not printed:
-        cli.client.tasks.get(task_id)  # raises TaskNotFound for an unknown id
+        cli.client.tasks.get(task_id, load_blobs=False)  # raises TaskNotFound for an unknown id
     _print_lines(cli, printed)
     while follow:
         # Read the state before the log, so that no line before the end is missed.
@@ -184,7 +184,7 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
 
 def _has_ended(client: Client, task_id: str) -> bool:
     try:
-        return client.tasks.get(task_id).state.ended
+        return client.tasks.get(task_id, load_blobs=False).state.ended
     except TaskNotFound:
         return True
 

@@ -65,7 +65,7 @@ def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], lis
         try:
             flows.append(client.flows.progress(one))
         except FlowNotFound:
-            tasks.append(client.tasks.get(one))
+            tasks.append(client.tasks.get(one, load_blobs=False))
     return flows, tasks
 
 
@@ -74,4 +74,4 @@ def _single_tasks(client: Client) -> Iterator[Task]:
     for task in client.tasks.list(state="running", limit=TASKS_SHOWN):
         if not task.spec.flow:
             with suppress(TaskNotFound):  # it has ended since, and its record was not kept
-                yield client.tasks.get(task.id)
+                yield client.tasks.get(task.id, load_blobs=False)

@@ -1,0 +1,31 @@
+"""Stores the large result of a run, unless a condition of its flow has to read it."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import PayloadTooLarge
+from coordq.work.flows.lookup import get_flow_view
+from coordq.work.tasks.blobs.api import store
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.payload import PAYLOAD_MAX
+
+
+async def store_result(engine: AsyncEngine, claim: Claim, body: bytes) -> bytes:
+    """Returns what Redis holds for a result. Raises as `store`; PayloadTooLarge for a condition."""
+    if len(body) > PAYLOAD_MAX and claim.spec.flow:
+        flow = await get_flow_view(engine, claim.spec.flow, steps=True)
+        read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}
+        for step in flow.steps:  # a fallback, which comes later, takes over the edges
+            if step.fallback and step.id in read:
+                read[step.fallback] = read[step.id]
+        if condition := read.get(claim.id):
+            raise PayloadTooLarge(
+                f"Task {claim.name!r} returned {len(body):,} bytes of JSON, but the condition "
+                f"{condition!r} can only read a result of up to {PAYLOAD_MAX:,}. Put the condition "
+                "on a task that takes this result and returns a small one.",
+                code="result-too-large",
+                size=len(body),
+            )
+    return await store(engine, claim.id, body, f"The result of task {claim.name!r}")

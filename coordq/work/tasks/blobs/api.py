@@ -1,0 +1,197 @@
+"""Stores, loads and deletes large values. For a small value, each function here does nothing."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from uuid import uuid4
+
+from coordq.base import features
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.engine import keys
+from coordq.engine.async_concurrency import run_in_thread, sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge
+from coordq.work.tasks.blobs.model import MARK, NAME, BlobReference, write_reference
+from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.calls.queries import by_shard
+from coordq.work.tasks.model import Task
+from coordq.work.tasks.payload import PAYLOAD_MAX
+
+if TYPE_CHECKING:
+    from coordq.work.flows.model import PlannedStep
+    from coordq.work.tasks.blobs.stores import FolderStore, S3Store
+
+T = TypeVar("T")
+HOLD_S: Final = 3600
+"""For so long a blob waits for its task to be created."""
+SWEEP_PAGE: Final = 100
+PAUSE_MAX_S: Final = 5.0
+_log = logging.getLogger("coordq.blobs")
+
+
+async def store(
+    engine: AsyncEngine, task_id: str, body: bytes, what: str, *, wait_s: float = 0
+) -> bytes:
+    """Returns `body` if it fits into Redis. Otherwise stores it, and returns its reference.
+
+    what: names the value in an error.
+    wait_s: how long the caller may wait for room in a queue before it creates the task.
+
+    Raises PayloadTooLarge without a store, InvalidSetting, BlobStoreUnavailable.
+    """
+    if len(body) <= PAYLOAD_MAX:
+        return body
+    if not features.load_part("has_blob_store")(engine.address):
+        raise PayloadTooLarge(
+            f"{what}: {len(body):,} bytes as JSON, but {PAYLOAD_MAX:,} are allowed in Redis. Set "
+            "COORDQ_BLOB_URL to a folder or an S3 bucket for larger arguments and results.",
+            size=len(body),
+        )
+    name, shard = f"{task_id}.{uuid4().hex}", shard_of(task_id)
+    with suppress(BlobStoreUnavailable):  # there may be no worker that does it
+        await sweep(engine, shard, limit=10)
+    # Tracked first, so that it is deleted whenever this process dies.
+    track = Call("blobs/track", shard, (name, round((HOLD_S + wait_s) * 1000)), bool)
+    await engine.run(track)
+    await _use_store(engine, lambda blobs: blobs.put(f"{engine.namespace}/{name}", body))
+    await engine.run(track)  # an outage of the store may have used up the time
+    return write_reference(name, len(body), await run_in_thread(lambda: _sha256(body)))
+
+
+async def store_args(engine: AsyncEngine, request: TaskRequest) -> TaskRequest:
+    """Returns a request whose arguments fit into Redis. Raises the errors of `store`."""
+    if len(request.args) <= PAYLOAD_MAX:
+        return request
+    what = f"The arguments of task {request.template.spec.name!r}"
+    wait_s = request.template.on_full_timeout_s
+    args = await store(engine, request.id, request.args, what, wait_s=wait_s)
+    return request._replace(args=args)
+
+
+async def store_flow_args(
+    engine: AsyncEngine, steps: Sequence[PlannedStep]
+) -> tuple[PlannedStep, ...]:
+    """Returns steps of a flow whose arguments fit into Redis. Raises the errors of `store`."""
+    stored = list(steps)
+    for at, step in enumerate(steps):
+        if len(step.args) > PAYLOAD_MAX:
+            what = f"The arguments of step {step.key!r}"
+            stored[at] = replace(step, args=await store(engine, step.id, step.args, what))
+    return tuple(stored)
+
+
+async def load(engine: AsyncEngine, text: bytes, *, patient: bool = True) -> bytes:
+    """Returns the JSON that a reference stands for, and any other text as it is.
+
+    patient: waits for a store that is unavailable as long as the engine waits for Redis.
+
+    Raises BlobStoreUnavailable, InvalidSetting (no-blob-store), CoordqError (blob-lost).
+    """
+    return await _get(engine, read_json(text), patient=patient) if text.startswith(MARK) else text
+
+
+async def load_value(engine: AsyncEngine, value: Any) -> Any:
+    """Returns the value of a BlobReference, and any other value as it is. Raises as `load`."""
+    if not isinstance(value, BlobReference):
+        return value
+    body = await _get(engine, value, patient=True)
+    return await run_in_thread(lambda: read_json(body))
+
+
+async def load_task(engine: AsyncEngine, task: Task) -> Task:
+    """Returns a task with its large arguments and result. Raises as `load`."""
+    args, result = await load_value(engine, task.args), await load_value(engine, task.result)
+    return replace(task, args=args, result=result)
+
+
+async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:
+    """Returns the records of tasks on any shards; None for those without one."""
+    found: dict[str, bytes | None] = {}
+    for group in by_shard(sorted(ids)):
+        shard = shard_of(group[0])
+        root = keys.root(engine.namespace, shard)
+        texts = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
+        found |= zip(group, texts, strict=True)
+    return found
+
+
+async def read_with_results(
+    engine: AsyncEngine, ids: Collection[str], *, patient: bool = True
+) -> dict[str, bytes | None]:
+    """Returns records with their large results in place of the references. Raises as `load`."""
+    found = await read_records(engine, ids)
+    for task_id, record in found.items():
+        lines = record.split(b"\n", 3) if record and MARK in record else []
+        if lines[3:]:
+            found[task_id] = b"\n".join([*lines[:3], await load(engine, lines[3], patient=patient)])
+    return found
+
+
+async def sweep(engine: AsyncEngine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:
+    """Deletes blobs whose tasks are gone. Returns whether more blobs are due for a check.
+
+    Raises BlobStoreUnavailable; those blobs are tried again later.
+    """
+    checked, names = await engine.run(Call("blobs/sweep", shard, (limit,), tuple))
+    for name in names:
+        if NAME.fullmatch(text := name.decode(errors="replace")):
+            await _delete(engine, f"{engine.namespace}/{text}")
+        await engine.run(Call("blobs/forget", shard, (name,), bool))
+    return bool(checked == limit)
+
+
+async def _delete(engine: AsyncEngine, path: str) -> None:
+    await _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
+
+
+async def _get(engine: AsyncEngine, reference: dict[str, Any], *, patient: bool) -> bytes:
+    name = str(reference["$blob"])
+
+    def get(blobs: FolderStore | S3Store) -> bytes:
+        body = blobs.get(f"{engine.namespace}/{name}") if NAME.fullmatch(name) else None
+        if body is None or _sha256(body) != reference.get("sha256"):
+            raise CoordqError(
+                f"The large value {name:.60} is {'missing' if body is None else 'damaged'} in "
+                f"{blobs.shown}. Check that all processes have the same COORDQ_BLOB_URL, and that "
+                "nothing else deletes from it. Then restore the value, or enqueue its task anew.",
+                code="blob-lost",
+                blob=name,
+            )
+        return body
+
+    return await _use_store(engine, get, patient=patient)
+
+
+async def _use_store(
+    engine: AsyncEngine, work: Callable[[FolderStore | S3Store], T], *, patient: bool = True
+) -> T:
+    """Calls `work` away from the event loop, and repeats it while the store is unavailable."""
+    limit_s, began, pause_s = engine.redis_timeout_s if patient else 0, monotonic(), 0.1
+    while True:
+        try:
+            return await run_in_thread(
+                lambda: work(features.load_part("open_blob_store")(engine.address))
+            )
+        except OSError as error:
+            if limit_s is not None and monotonic() + pause_s - began > limit_s:
+                raise BlobStoreUnavailable(
+                    f"The blob store cannot be used: {error}. Check COORDQ_BLOB_URL, and that the "
+                    "store is reachable, writable and not full."
+                ) from error
+            _log.warning("the blob store cannot be used, next try in %g s: %s", pause_s, error)
+        await sleep(pause_s)
+        pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+
+def _sha256(body: bytes) -> str:
+    return hashlib.sha256(body).hexdigest()

@@ -1,0 +1,12 @@
+--[[
+blobs/forget: stops tracking a blob that was deleted from the store.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the blob
+
+Returns  1
+]]
+redis.call('ZREM', KEYS[1] .. 'blobs', ARGV[1])
+redis.call('HDEL', KEYS[1] .. 'blob-holds', ARGV[1])
+return 1

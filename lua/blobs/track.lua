@@ -1,0 +1,17 @@
+--[[
+blobs/track: notes a blob before it is uploaded, so that blobs/sweep deletes it when its task is gone.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the blob; it begins with the id of its task
+ARGV[2]  hold_ms   for so long it is kept if its task does not exist yet
+
+Returns  1
+]]
+--- @include lib/clock
+local FIRST_CHECK_MS, KEEP_MS = 10000, 60000
+local hold_ms = tonumber(ARGV[2])
+if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARGV[1], 1, 22)) == 1 then hold_ms = KEEP_MS end
+redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARGV[1])
+redis.call('HSET', KEYS[1] .. 'blob-holds', ARGV[1], string.format('%.0f', now + hold_ms))
+return 1

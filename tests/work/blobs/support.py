@@ -1,0 +1,35 @@
+"""Large values, and what tests do to the index of blobs."""
+
+from __future__ import annotations
+
+from coordq import Client
+from coordq.engine import keys
+from coordq.work.tasks.blobs._sync.api import sweep
+
+LARGE = "é" + "x" * 1_200_000
+
+
+def tracked(client: Client) -> list[str]:
+    """The names of the blobs that Redis knows."""
+    key = keys.blobs(keys.root(client.namespace, 0))
+    return [name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)]
+
+
+def let_time_pass(client: Client, *, holds_too: bool = True) -> None:
+    """Makes all blobs due for a check, and lets their holds expire."""
+    root = keys.root(client.namespace, 0)
+    for name in tracked(client):
+        if holds_too:
+            client.engine.execute(0, "HSET", keys.blob_holds(root), name, 1)
+        client.engine.execute(0, "ZADD", keys.blobs(root), 1, name)
+
+
+def sweep_later(client: Client, *, holds_too: bool = True) -> None:
+    """Sweeps as a worker would some time from now."""
+    let_time_pass(client, holds_too=holds_too)
+    sweep(client.engine, 0)
+
+
+def expire(client: Client, task_id: str) -> None:
+    """Lets the record of a task expire, of which Redis tells nobody."""
+    client.engine.execute(0, "PEXPIREAT", keys.task(keys.root(client.namespace, 0), task_id), 1)
