@@ -54,6 +54,17 @@ async def delegate(ctx: Context) -> bool:
     return bool(await ctx.wait_for(second, key="second") == LARGE)
 
 
+@agent.task(max_attempts=1)
+async def draft(ctx: Context) -> bool:
+    def write() -> str:
+        runs.append(ctx.task_id)
+        return LARGE
+
+    text = await ctx.step("write", write)
+    await ctx.wait_approval("publish")
+    return bool(text == LARGE)
+
+
 @agent.task(validate_by="reviewer")
 async def reviewed() -> str:
     return LARGE
@@ -166,6 +177,23 @@ def test_a_claim_outside_workers_gets_and_returns_large_values(client: Client) -
         claimed.finish(LARGE + "!")
 
     assert handle.result(60) == LARGE
+
+
+def test_a_large_step_outlasts_an_outage_and_is_replayed(
+    client: Client, folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with InProcessWorker(client, agent):
+        with full_disk():
+            handle = client.tasks.enqueue("draft")
+            wait_until(lambda: "blob store cannot be used" in caplog.text, what="a failed upload")
+        wait_until(lambda: handle.get().state == "suspended", what="the approval")
+        sweep_later(client)
+        client.tasks.approve(handle.id)
+
+        assert handle.result(60) is True
+    assert runs.count(handle.id) == 1
+    assert [step.result for step in client.tasks.steps(handle.id)] == [LARGE]
+    assert [file.stem for file in folder.iterdir()] == [handle.id]
 
 
 def test_a_large_result_can_be_validated(client: Client) -> None:

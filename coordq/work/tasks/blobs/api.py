@@ -21,7 +21,7 @@ from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge
-from coordq.work.tasks.blobs.model import MARK, NAME, BlobReference, write_reference
+from coordq.work.tasks.blobs.model import MARK, NAME, VALUE_MAX, BlobReference, write_reference
 from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task
@@ -47,10 +47,16 @@ async def store(
     what: names the value in an error.
     wait_s: how long the caller may wait for room in a queue before it creates the task.
 
-    Raises PayloadTooLarge without a store, InvalidSetting, BlobStoreUnavailable.
+    Raises PayloadTooLarge, InvalidSetting, BlobStoreUnavailable.
     """
     if len(body) <= PAYLOAD_MAX:
         return body
+    if len(body) > VALUE_MAX:
+        raise PayloadTooLarge(
+            f"{what}: {len(body):,} bytes as JSON, but {VALUE_MAX:,} are allowed. Store the data "
+            "elsewhere and pass where it is.",
+            size=len(body),
+        )
     if not features.load_part("has_blob_store")(engine.address):
         raise PayloadTooLarge(
             f"{what}: {len(body):,} bytes as JSON, but {PAYLOAD_MAX:,} are allowed in Redis. Set "
