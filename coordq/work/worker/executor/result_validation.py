@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
+from coordq.work.tasks.blobs.model import MARK as BLOB
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
@@ -31,8 +32,10 @@ def saved_result(claim: Claim) -> bytes | None:
     state = getattr(getattr(claim, "saved_state", None), "state", None)
     if not isinstance(state, dict) or not isinstance(state.get(MARK), str):
         return None
-    text: str = state[MARK]
-    return text.encode()
+    text: bytes = state[MARK].encode()
+    # A handler can write this key too, and must not point to the value of another task with it.
+    is_foreign = text.startswith(BLOB) and not text.startswith(BLOB + f'"{claim.id}.'.encode())
+    return None if is_foreign else text
 
 
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:

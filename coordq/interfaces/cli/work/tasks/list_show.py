@@ -119,7 +119,8 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
         show_job(cli, find_rq_job(cli.client, task_id, error))
         return
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
-    steps, children = cli.client.tasks.steps(task_id), cli.client.tasks.children(task_id)
+    steps = cli.client.tasks.steps(task_id, load_blobs=False)
+    children = cli.client.tasks.children(task_id)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children}
         print_json(task.to_json() | {name: value for name, value in more.items() if value})
