@@ -26,6 +26,8 @@ LUA_KEYS = {
     "answer-nonce:<nonce>": (
         "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
     ),
+    "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
+    "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
     "breaker:<subject>": (
         "A circuit breaker: HASH, see lua/lib/breaker.lua, may expire; shard 0 only."
     ),

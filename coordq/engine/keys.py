@@ -23,16 +23,6 @@ def payload(root: str, task_id: str) -> str:
     return f"{root}p:{task_id}"
 
 
-def blobs(root: str) -> str:
-    """Names of the large values in the blob store: ZSET, scored by the time of the next check."""
-    return f"{root}blobs"
-
-
-def blob_holds(root: str) -> str:
-    """Until when each large value is kept although its task does not exist: HASH."""
-    return f"{root}blob-holds"
-
-
 def ready_list(root: str, queue: str, line: str) -> str:
     """Ready tasks of one priority and route, and of one tenant if they have one: LIST."""
     return f"{root}ready:{queue}:{line}"

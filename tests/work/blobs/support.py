@@ -11,7 +11,7 @@ LARGE = "é" + "x" * 1_200_000
 
 def tracked(client: Client) -> list[str]:
     """The names of the blobs that Redis knows."""
-    key = keys.blobs(keys.root(client.namespace, 0))
+    key = keys.root(client.namespace, 0) + "blobs"
     return [name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)]
 
 
@@ -20,8 +20,8 @@ def let_time_pass(client: Client, *, holds_too: bool = True) -> None:
     root = keys.root(client.namespace, 0)
     for name in tracked(client):
         if holds_too:
-            client.engine.execute(0, "HSET", keys.blob_holds(root), name, 1)
-        client.engine.execute(0, "ZADD", keys.blobs(root), 1, name)
+            client.engine.execute(0, "HSET", root + "blob-holds", name, 1)
+        client.engine.execute(0, "ZADD", root + "blobs", 1, name)
 
 
 def sweep_later(client: Client, *, holds_too: bool = True) -> None:

@@ -18,6 +18,7 @@ from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
+from tests.pages import read_page
 from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.blobs.support import LARGE, expire, let_time_pass, sweep_later, tracked
@@ -96,6 +97,7 @@ def full_disk() -> Iterator[None]:
 
 
 def test_every_way_to_enqueue_and_to_read_delivers_the_value(client: Client, shell: Shell) -> None:
+    """Each of these paths encodes or decodes values itself, and a listing must stay small."""
     args = {"value": LARGE}
     first = client.tasks.enqueue("echo", args)
     handles = [
@@ -119,6 +121,7 @@ def test_every_way_to_enqueue_and_to_read_delivers_the_value(client: Client, she
 async def test_a_private_server_needs_no_setting(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The first program of a new user has no configuration."""
     monkeypatch.delenv("COORDQ_BLOB_URL")
     url = f"{kind}://{tmp_path}/data"
     async with coordq.connect_async(url) as client, InProcessWorker(client, agent):
@@ -130,6 +133,7 @@ async def test_a_private_server_needs_no_setting(
 
 @pytest.mark.long
 def test_a_million_numbers_are_a_valid_value(client: Client) -> None:
+    """The limit on the number of values came from the old limit on size."""
     numbers = [1] * (2**20 + 1)
     handle = echo.enqueue(client, numbers)
 
@@ -137,6 +141,7 @@ def test_a_million_numbers_are_a_valid_value(client: Client) -> None:
 
 
 def test_flows_pass_large_arguments_inputs_and_results(client: Client) -> None:
+    """Steps are encoded by the flow's compiler, and inputs are read from records."""
     flow = Flow("large")
     items = flow.task("echo", {"value": [LARGE, "ab"]}, key="items")
     flow.map("length", over=items, into="value", key="lengths")
@@ -155,6 +160,7 @@ def test_flows_pass_large_arguments_inputs_and_results(client: Client) -> None:
 def test_a_condition_is_never_evaluated_on_a_reference(
     client: Client, *, as_fallback: bool
 ) -> None:
+    """Redis would otherwise take the wrong branch without an error."""
     flow = Flow("conditional")
     source = flow.task("broken", fallback="produce") if as_fallback else flow.task("produce")
     flow.task("echo", {"value": 1}, after=source, when="len(result) > 10")
@@ -167,6 +173,7 @@ def test_a_condition_is_never_evaluated_on_a_reference(
 
 
 def test_a_claim_outside_workers_gets_and_returns_large_values(client: Client) -> None:
+    """A repeated finish is compared by its value, since each upload has another name."""
     handle = client.tasks.enqueue("echo", {"value": LARGE})
     claimed = client.tasks.claim(me="ada")
     assert claimed is not None
@@ -182,6 +189,7 @@ def test_a_claim_outside_workers_gets_and_returns_large_values(client: Client) -
 def test_a_large_step_outlasts_an_outage_and_is_replayed(
     client: Client, folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The step was paid for, so neither an outage nor a wait may run it again."""
     with InProcessWorker(client, agent):
         with full_disk():
             handle = client.tasks.enqueue("draft")
@@ -196,7 +204,16 @@ def test_a_large_step_outlasts_an_outage_and_is_replayed(
     assert [file.stem for file in folder.iterdir()] == [handle.id]
 
 
+def test_the_example_of_the_guide_runs(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Users copy it."""
+    monkeypatch.setenv("COORDQ_URL", url)
+    example = read_page("guides/large-values").split("```python")[1].split("```")[0]
+
+    exec(example, {"__name__": __name__})  # noqa: S102 - our own page
+
+
 def test_a_large_result_can_be_validated(client: Client) -> None:
+    """The result waits in a checkpoint, which has no room for it."""
     handle = client.tasks.enqueue("reviewed", max_attempts=1)
     run_burst(client, agent, reviewer)
 
@@ -204,6 +221,7 @@ def test_a_large_result_can_be_validated(client: Client) -> None:
 
 
 def test_a_value_that_looks_like_a_reference_is_only_a_value(client: Client) -> None:
+    """Otherwise a caller could read the values of other tasks."""
     secret = client.tasks.enqueue("other", {"value": LARGE}, queue="other")
     reference = client.tasks.get(secret.id, load_blobs=False).args
     assert reference is not None
@@ -217,6 +235,7 @@ def test_a_value_that_looks_like_a_reference_is_only_a_value(client: Client) -> 
 
 
 def test_errors_name_the_setting(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user has to learn what to set, whichever process lacks it."""
     stored = client.tasks.enqueue("echo", {"value": LARGE})
     produced = client.tasks.enqueue("produce")
     monkeypatch.delenv("COORDQ_BLOB_URL")
@@ -235,6 +254,7 @@ def test_errors_name_the_setting(client: Client, monkeypatch: pytest.MonkeyPatch
 def test_a_worker_refuses_a_wrong_setting(
     client: Client, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """It would otherwise fail only after a large result was computed."""
     monkeypatch.setenv("COORDQ_BLOB_URL", setting)
 
     with raises_code("invalid-setting", match="^(?!.*secret)COORDQ_BLOB_URL"):
@@ -245,6 +265,7 @@ def test_a_worker_refuses_a_wrong_setting(
 def test_a_lost_value_ends_its_task_at_once_and_can_be_restored(
     client: Client, folder: Path, shell: Shell, fault: str
 ) -> None:
+    """Retries cannot bring it back, and the operator must still be able to inspect the task."""
     handle = client.tasks.enqueue("length", {"value": LARGE})
     (file,) = folder.iterdir()
     body = file.read_bytes()
@@ -267,6 +288,7 @@ def test_a_lost_value_ends_its_task_at_once_and_can_be_restored(
 def test_a_lost_input_does_not_harm_tasks_that_were_claimed_with_it(
     client: Client, folder: Path
 ) -> None:
+    """A worker loads the inputs of many tasks together."""
     flow = Flow("two")
     for key, value in (("large", LARGE), ("small", "ab")):
         source = flow.task("by-hand", {"value": value}, key=key)
@@ -283,6 +305,7 @@ def test_a_lost_input_does_not_harm_tasks_that_were_claimed_with_it(
 
 
 def test_a_task_is_put_off_while_the_folder_is_not_mounted(client: Client, folder: Path) -> None:
+    """A missing mount is an outage, and says nothing about the value."""
     handle = client.tasks.enqueue("length", {"value": LARGE}, max_attempts=1)
     away = folder.rename(folder.with_name("away"))
     run_burst(client, agent)
@@ -297,6 +320,7 @@ def test_a_task_is_put_off_while_the_folder_is_not_mounted(client: Client, folde
 def test_a_result_waits_for_room_in_the_store_and_is_not_computed_again(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The result may have been expensive, and small tasks go on meanwhile."""
     with InProcessWorker(client, agent):
         with full_disk():
             handle = client.tasks.enqueue("produce")
@@ -310,6 +334,7 @@ def test_a_result_waits_for_room_in_the_store_and_is_not_computed_again(
 def test_a_task_can_be_cancelled_while_its_result_waits(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The wait has no limit, so an operator needs a way to end it."""
     with InProcessWorker(client, agent), full_disk():
         handle = client.tasks.enqueue("produce")
         wait_until(lambda: "blob store cannot be used" in caplog.text, what="a failed upload")
@@ -320,6 +345,7 @@ def test_a_task_can_be_cancelled_while_its_result_waits(
 
 
 def test_a_full_store_refuses_a_task_and_keeps_no_part(url: str, folder: Path) -> None:
+    """A part of a file would keep the disk full."""
     with coordq.connect(url, redis_timeout=0.1) as client:
         with full_disk(), raises_code("blob-store-unavailable"):
             client.tasks.enqueue("echo", {"value": LARGE})
@@ -328,6 +354,7 @@ def test_a_full_store_refuses_a_task_and_keeps_no_part(url: str, folder: Path) -
 
 
 def test_values_are_deleted_after_their_task_and_not_before(client: Client, folder: Path) -> None:
+    """Records expire without notice, and no supervisor runs here."""
     kept, gone = (client.tasks.enqueue("echo", {"value": LARGE}) for _ in range(2))
     run_burst(client, agent)
     (folder / "notes.txt").write_text("not ours")
@@ -347,6 +374,7 @@ def test_values_are_deleted_after_their_task_and_not_before(client: Client, fold
 def test_the_upload_of_a_refused_task_is_deleted_after_its_hold(
     client: Client, folder: Path
 ) -> None:
+    """No record ever refers to it, and there may be no worker."""
     client.queues.set("default", max_backlog=1)
     client.tasks.enqueue("echo")
     with raises_code("queue-full"):
@@ -363,6 +391,7 @@ def test_the_upload_of_a_refused_task_is_deleted_after_its_hold(
 def test_two_servers_that_share_a_store_leave_each_others_values_alone(
     client: Client, namespace: str
 ) -> None:
+    """Staging and production may have the same bucket and the same name of the namespace."""
     handle = client.tasks.enqueue("echo", {"value": LARGE})
     with coordq.connect("fake://", namespace=namespace) as other:
         expire(other, other.tasks.enqueue("echo", {"value": LARGE}).id)
@@ -375,6 +404,7 @@ def test_two_servers_that_share_a_store_leave_each_others_values_alone(
 def test_an_isolated_process_gets_and_returns_large_values(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:
+    """Its arguments and its result pass through a socket to the worker."""
     source = tmp_path / "isolated_echo.py"
     source.write_text(
         "import coordq\nagent = coordq.Agent('a')\n"

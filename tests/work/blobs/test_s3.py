@@ -109,6 +109,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 
 def test_values_arrive_and_are_deleted_after_their_task(client: Client, s3: S3Server) -> None:
+    """Uploads, downloads and deletions are signed requests to a real server."""
     client.engine.redis_timeout_s = 60  # a new server needs time for its first volume
     handle = echo.enqueue(client, LARGE * 3)
     run_burst(client, agent)
@@ -123,6 +124,7 @@ def test_values_arrive_and_are_deleted_after_their_task(client: Client, s3: S3Se
 
 
 def test_a_lost_object_ends_its_task(client: Client, s3: S3Server) -> None:
+    """S3's answer for a missing object must not be taken for an outage."""
     handle = echo.enqueue(client, LARGE)
     s3.bucket().delete(s3.paths(client.namespace))
     run_burst(client, agent)
@@ -136,6 +138,7 @@ def test_a_lost_object_ends_its_task(client: Client, s3: S3Server) -> None:
 
 @pytest.mark.usefixtures("s3")
 def test_a_process_that_is_forked_after_an_upload_gets_an_error_and_does_not_hang(url: str) -> None:
+    """The threads of obstore do not survive a fork."""
     program = (
         f"import coordq, os, signal\nclient = coordq.connect({url!r}, redis_timeout=60)\n"
         "client.tasks.enqueue('echo', {'value': 'x' * 2**21})\n"
@@ -151,6 +154,7 @@ def test_a_process_that_is_forked_after_an_upload_gets_an_error_and_does_not_han
 def test_an_outage_loses_neither_a_result_nor_an_attempt(
     url: str, s3: S3Server, outage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Both tasks have a single attempt, and one result exists only in the worker's memory."""
     with coordq.connect(url, redis_timeout=1) as client:
         reader = client.tasks.enqueue("echo", {"value": LARGE}, max_attempts=1)
         s3.kill()
