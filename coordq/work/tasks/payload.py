@@ -11,8 +11,9 @@ from pydantic_core import to_json
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidArguments, PayloadTooLarge
+from coordq.work.tasks.blobs.model import INLINE_MAX
 
-PAYLOAD_MAX: Final = 1024 * 1024
+PAYLOAD_MAX: Final = INLINE_MAX
 """Bytes of JSON that the arguments, or the result, of a task may take in Redis."""
 DEPTH_MAX: Final = 100
 VALUES_MAX: Final = 2**19

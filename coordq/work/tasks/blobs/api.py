@@ -21,15 +21,21 @@ from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge
-from coordq.work.tasks.blobs.model import MARK, NAME, VALUE_MAX, BlobReference, write_reference
-from coordq.work.tasks.calls.enqueue import TaskRequest
+from coordq.work.tasks.blobs.model import (
+    INLINE_MAX,
+    MARK,
+    NAME,
+    VALUE_MAX,
+    BlobReference,
+    write_reference,
+)
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.model import Task
-from coordq.work.tasks.payload import PAYLOAD_MAX
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import PlannedStep
     from coordq.work.tasks.blobs.stores import FolderStore, S3Store
+    from coordq.work.tasks.calls.enqueue import TaskRequest
 
 T = TypeVar("T")
 HOLD_S: Final = 3600
@@ -49,7 +55,7 @@ async def store(
 
     Raises PayloadTooLarge, InvalidSetting, BlobStoreUnavailable.
     """
-    if len(body) <= PAYLOAD_MAX:
+    if len(body) <= INLINE_MAX:
         return body
     if len(body) > VALUE_MAX:
         raise PayloadTooLarge(
@@ -59,7 +65,7 @@ async def store(
         )
     if not features.load_part("has_blob_store")(engine.address):
         raise PayloadTooLarge(
-            f"{what}: {len(body):,} bytes as JSON, but {PAYLOAD_MAX:,} are allowed in Redis. Set "
+            f"{what}: {len(body):,} bytes as JSON, but {INLINE_MAX:,} are allowed in Redis. Set "
             "COORDQ_BLOB_URL to a folder or an S3 bucket for larger arguments and results.",
             size=len(body),
         )
@@ -76,7 +82,7 @@ async def store(
 
 async def store_args(engine: AsyncEngine, request: TaskRequest) -> TaskRequest:
     """Returns a request whose arguments fit into Redis. Raises the errors of `store`."""
-    if len(request.args) <= PAYLOAD_MAX:
+    if len(request.args) <= INLINE_MAX:
         return request
     what = f"The arguments of task {request.template.spec.name!r}"
     wait_s = request.template.on_full_timeout_s
@@ -90,7 +96,7 @@ async def store_flow_args(
     """Returns steps of a flow whose arguments fit into Redis. Raises the errors of `store`."""
     stored = list(steps)
     for at, step in enumerate(steps):
-        if len(step.args) > PAYLOAD_MAX:
+        if len(step.args) > INLINE_MAX:
             what = f"The arguments of step {step.key!r}"
             stored[at] = replace(step, args=await store(engine, step.id, step.args, what))
     return tuple(stored)

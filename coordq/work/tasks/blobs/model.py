@@ -13,6 +13,8 @@ from typing import Any, Final
 from coordq.base.json_fields import read_json
 
 MARK: Final = b'{ "$blob":'
+INLINE_MAX: Final = 1024 * 1024
+"""Bytes of JSON up to which a value stays in Redis."""
 VALUE_MAX: Final = 64 * 1024 * 1024
 """Bytes of JSON that a value in the blob store may take."""
 NAME: Final = re.compile(r"[0-9a-v]{22}\.[0-9a-f]{32}")
