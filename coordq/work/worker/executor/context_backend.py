@@ -21,9 +21,9 @@ from coordq.base.ids import child_id, shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.errors import (
+    BlobStoreUnavailable,
     CoordqError,
     InvalidOption,
-    PayloadTooLarge,
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
@@ -33,17 +33,16 @@ from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.calls.steps import StoredStep, store_step
 from coordq.work.tasks.options import to_seconds
-from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.execution import SUSPENDED
-from coordq.work.worker.executor.input_loader import read_records
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
@@ -92,28 +91,34 @@ class ContextBackend:
         if not await self._engine.run(call):
             await self._lost(claim)
 
+    async def store_blob(self, claim: Any, body: bytes, /) -> bytes:
+        """Return what Redis holds for a value of the claim's task: a reference, if it is large."""
+        return await blobs.store(self._engine, claim.id, body, f"The result of task {claim.name!r}")
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """Return the value for what `store_blob` has returned."""
+        return await blobs.load(self._engine, text)
+
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
         """The steps that earlier runs have stored."""
         return await operations.get_steps(self._engine, claim.id)
 
     async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
         """The result of a stored step, as JSON."""
-        return step.body
+        return await self.load_blob(step.body)
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        """Store a step, after an outage of Redis if need be. If the claim is lost, stop the run."""
-        if len(step.body) > PAYLOAD_MAX:
-            raise PayloadTooLarge(
-                f"Step {step.key!r} returned {len(step.body):,} bytes of JSON; {PAYLOAD_MAX:,} are "
-                "allowed. Store the data elsewhere and return where it is.",
-                size=len(step.body),
-            )
+        """Store a step, after an outage if need be. If the claim is lost, stop the run."""
         while True:
             try:
+                what = f"The result of step {step.key!r}"
+                step = step._replace(
+                    body=await blobs.store(self._engine, claim.id, step.body, what)
+                )
                 if await self._engine.run(store_step(claim.key, step)):
                     return
                 await self._lost(claim)
-            except RedisUnreachable:  # giving up would mean to pay for the step again
+            except (RedisUnreachable, BlobStoreUnavailable):  # or the step would be paid again
                 await asyncio.sleep(OUTAGE_PAUSE_S)
 
     def cancel_branches(self, claim: Any, /) -> None:
@@ -139,7 +144,7 @@ class ContextBackend:
         if claim.spec.flow and not child.detached:
             from coordq.work.worker.executor.flow_calls import add_step
 
-            call = add_step(claim, child, task_id)
+            call = await add_step(self._engine, claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
@@ -156,12 +161,14 @@ class ContextBackend:
                     option="unique",
                 )
             order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+            order = await blobs.store_args(self._engine, order)
             call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
         task_id = child_id(claim.id, child.key, shard_of(order.id))
         order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+        order = await blobs.store_args(self._engine, order)
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
@@ -193,6 +200,7 @@ class ContextBackend:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
 
+        steps = await blobs.store_flow_args(self._engine, steps)
         try:
             for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
@@ -206,7 +214,7 @@ class ContextBackend:
         try:
             wanted = next(plan)
             while True:
-                wanted = plan.send(await read_records(self._engine, wanted))
+                wanted = plan.send(await blobs.read_with_results(self._engine, wanted))
         except StopIteration as end:
             found: dict[str, ParentOutcome] = end.value
         return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}
