@@ -97,10 +97,10 @@ if TYPE_CHECKING:
     from coordq.work.handlers.injection import INJECTED as INJECTED
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import Middleware as Middleware
+    from coordq.work.handlers.wait_state import Approval as Approval
     from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle as AsyncTaskHandle
     from coordq.work.tasks.backoff import Backoff as Backoff
-    from coordq.work.tasks.calls.approvals_and_signals import Approval as Approval
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
     from coordq.work.tasks.calls.steps import StepRecord as StepRecord
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
@@ -118,7 +118,7 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
-    "Approval": "coordq.work.tasks.calls.approvals_and_signals",
+    "Approval": "coordq.work.handlers.wait_state",
     "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",

@@ -13,8 +13,7 @@ from coordq.errors import CoordqError, Refused
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.wait_state import SavedState
-from coordq.work.tasks.calls.approvals_and_signals import Approval
+from coordq.work.handlers.wait_state import Approval, SavedState
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.control_exceptions import Suspended

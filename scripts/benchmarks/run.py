@@ -22,7 +22,6 @@ from benchmarks import (
     scaling,
     sessions,
     startup,
-    steps,
     tasks,
     time_to_agent,
 )
@@ -35,7 +34,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks, end_to_end, memory, memory_quality, plans
+from benchmarks.state import claims, clocks, end_to_end, memory, memory_quality, plans, steps
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {

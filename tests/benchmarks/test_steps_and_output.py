@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import steps
+from benchmarks.state import steps
 
 pytestmark = pytest.mark.long
 

@@ -19,7 +19,6 @@ from coordq.base.content_hash import digest, short_hash
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
 from coordq.work.handlers.identity import Occurrences, ambiguous_key
-from coordq.work.tasks.calls.approvals_and_signals import Approval
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.result_refs import ParentOutcome
 
@@ -30,6 +29,16 @@ STATE: Final = "state"
 WAIT: Final = "w:"
 REPLAYED: Final = "_replayed"
 """An attribute of the errors that a wait raises. Each later attempt would get the same error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Approval:
+    """A person's consent, as `ctx.wait_approval` returns it."""
+
+    by: str = ""
+    note: str = ""
+    value: Any = None
+    """What they sent along, such as a corrected draft."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,16 +26,6 @@ KEEP_MAX_S: Final = 30 * 86_400
 
 
 @dataclass(frozen=True, slots=True)
-class Approval:
-    """A person's consent, as `ctx.wait_approval` returns it."""
-
-    by: str = ""
-    note: str = ""
-    value: Any = None
-    """What they sent along, such as a corrected draft."""
-
-
-@dataclass(frozen=True, slots=True)
 class ApprovalRequest(JSONFields):
     """An approval that a task waits for."""
 
@@ -65,13 +55,13 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
         for task, line, since_ms, until_ms, text in reply[1:]:
             with suppress(*READ_ERRORS):  # the audit reports a damaged record
                 task_id, spec, wait = task.decode(), read_spec(line), parse_object(text)
+                proposal = read_json(wait.get("proposal", "null").encode())
                 request = ApprovalRequest(
                     id=wait.get("request", task_id),
                     task_id=task_id,
                     task_name=spec.name,
                     key=wait.get("key", ""),
-                    proposal=wait.get("message")
-                    or read_json(wait.get("proposal", "null").encode()),
+                    proposal=wait.get("message") or proposal,
                     tenant=spec.tenant,
                     flow_id=spec.flow,
                     since_ms=since_ms,
