@@ -11,6 +11,7 @@ from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call
 from coordq.errors import PayloadTooLarge, UnrecognizedData
+from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.model import task_not_found
 
 STEPS_MAX: Final = 10_000
@@ -53,7 +54,7 @@ class StoredStep(NamedTuple):
 
     def record(self, body: bytes) -> StepRecord:
         """What users see of it. body: its result as JSON."""
-        return StepRecord(*self[:5], read_json(body))
+        return StepRecord(*self[:5], read_value(body))
 
 
 def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
