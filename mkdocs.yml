@@ -62,6 +62,7 @@ nav:
       - guides/ready-made-agents.md
   - Agents:
       - agents/steps.md
+      - agents/budgets.md
       - agents/messages.md
       - agents/fleet.md
       - agents/topologies.md
