@@ -30,7 +30,7 @@ SECTIONS: Final[Sections] = {
     },
     "Tasks and queues": {
         "task": CommandSpec(
-            "work.tasks.group", "Follow the logs and progress of tasks, and run tasks from a shell."
+            "work.tasks.group", "Follow tasks, list their approvals, and run tasks from a shell."
         ),
         "queue": CommandSpec(
             "work.queues", "Manage queues, with their limits, tenants and dead letters."

@@ -7,6 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
+from coordq.work.tasks.calls import approvals_and_signals, steps
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
 from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
@@ -23,6 +24,7 @@ from tests.work.handlers.waits.wait_helpers import (
     wait_result,
 )
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.retention.spawn_helpers import spawn_call
 
 
 @case
@@ -123,3 +125,52 @@ def flow_stuck(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.event_kinds(made.id).count("flow-stuck") == 1
 
     return causes.mark_stuck(made.id, moved, causes.Blocker("sign", "a waits")), check
+
+
+STEP = steps.StoredStep("plan", 1, 1, 0.5, 0, "", b"1")
+
+
+@case
+def store_step(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """There is one step."""
+    held = shard.claim_by_id(shard.enqueue())
+
+    def check(stored: Any) -> None:
+        assert (stored, shard.run(steps.get_steps(held.id, 0))) == (True, ([STEP], False))
+
+    return steps.store_step(held.key, STEP), check
+
+
+@case
+def get_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(steps.store_step(held.key, STEP))
+
+    def check(page: Any) -> None:
+        assert page == ([STEP], False)
+
+    return steps.get_steps(held.id, 0), check
+
+
+@case
+def get_children(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    parent = shard.claim_by_id(shard.enqueue())
+    child = shard.run(spawn_call(parent))
+
+    def check(page: Any) -> None:
+        assert page == (b"0", {"child": child.id})
+
+    return steps.get_children(parent.id, b"0"), check
+
+
+@case
+def list_approvals(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    held = suspended_task(shard, wait("approval"))
+
+    def check(page: Any) -> None:
+        assert [request.task_id for request in page[1]] == [held.id]
+
+    return approvals_and_signals.list_approvals(0, "-", "+"), check
