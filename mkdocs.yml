@@ -60,6 +60,7 @@ nav:
       - guides/testing.md
       - guides/ready-made-agents.md
   - Agents:
+      - agents/streaming.md
       - agents/messages.md
       - agents/fleet.md
       - agents/topologies.md

@@ -111,6 +111,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options import TaskOptions as TaskOptions
+    from coordq.work.tasks.output.model import OutputItem as OutputItem
 
 __version__ = "0.1.0"
 
@@ -192,6 +193,7 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
+    "OutputItem": "coordq.work.tasks.output.model",
     "StepRecord": "coordq.work.tasks.calls.steps",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",

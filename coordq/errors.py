@@ -306,6 +306,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-certificate": (
             "A certificate does not prove its verdict. Do not act on the verdict."
         ),
+        "invalid-cursor": "`after` is not a cursor of this task's output. Pass that of an item.",
         "invalid-decision": (
             "A request for a verdict does not fit the list of judges. Correct it. Facts: "
             "list_version."
@@ -413,6 +414,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "plan-not-found": (
             "No plan has this name, or it was deleted. `client.plans.open` creates one."
         ),
+        "output-lost": "Output that a reader has not seen is no longer stored. Use the result.",
         "queue-not-found": (
             "No queue has this name. `coordq queue list` shows those that were used."
         ),

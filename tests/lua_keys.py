@@ -99,6 +99,8 @@ LUA_KEYS = {
     ),
     "bus:version": "A counter of changes of groups and capacities: STRING.",
     "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
+    "output:<task_id>": "What a task has emitted: HASH, see lua/tasks/emit.lua.",
+    "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
     "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
     "checkpoint:<task_id>": (
         "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."

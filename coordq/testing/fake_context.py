@@ -79,6 +79,8 @@ class FakeContext(Context[Any]):
         """Name and arguments of each `spawn`."""
         self.steps: list[tuple[str, Any]] = recorder.steps
         """Key and result, as plain JSON, of each `step`."""
+        self.emitted: list[Any] = recorder.emitted
+        """Each chunk of `emit`, as plain JSON, including those of steps that failed."""
         self.published: list[tuple[str, Any]] = []
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
@@ -131,6 +133,7 @@ class _Recorder:
         self.logs: list[str] = []
         self.spawned: list[tuple[str, dict[str, Any]]] = []
         self.steps: list[tuple[str, Any]] = []
+        self.emitted: list[Any] = []
 
     def progress(self, claim: Any, progress: Progress, /) -> None:
         self.reports.append(progress)
@@ -149,6 +152,10 @@ class _Recorder:
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         self.steps.append((step.key, read_json(step.body)))
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        if chunk:
+            self.emitted.append(read_json(chunk))
 
     def cancel_branches(self, claim: Any, /) -> None:
         """Do nothing: the test gets the exception."""

@@ -2,12 +2,13 @@
 lib/checkpoints: stores what a task keeps from one run to the next.
 
 HASH checkpoint:<id>, which exists while the record has the flag s:
-  state     the handler's last checkpoint, JSON; a second line may list the calls before it, for the worker
+  state     the handler's last checkpoint, JSON; more lines may have the calls and chunks before it, for the worker
   wait      what a suspended task waits for, see lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   round     of a callback after a retry of its flow: a number that differs for each end
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
+  o:<step>  the step has emitted, see tasks/emit
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)

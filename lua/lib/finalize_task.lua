@@ -9,6 +9,7 @@ Clients that wait for the task find its record in their mailbox, and its schedul
 ]]
 --- @include lib/checkpoints
 --- @include lib/limit_state
+--- @include lib/output_readers
 --- @include lib/retention
 local MAILBOX_TTL_MS = 60000
 local ended_ids = {}
@@ -121,6 +122,7 @@ local function end_task(task, state, outcome, detail)
     get_retention().review(task.id)
   end
   if task.mailbox ~= '-' then notify_mailboxes(task, text) end
+  if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)
   add_event(task.id, dependents and string.find(task.flags, 'o', 1, true) and 'skipped' or what, task, detail)

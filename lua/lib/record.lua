@@ -12,7 +12,7 @@ A record is one string of three or four lines:
 
 It is one string and not a hash, because MGET and MSET then read and write a whole batch in two commands,
 and because it takes half the memory. Flags: x cancel requested, k total timeout passed,
-s checkpoint:<id> exists, t it has steps, h holds limit slots, g has paid its limits;
+s checkpoint:<id> exists, t it has steps, f it has output or readers of it, h holds limit slots, g has paid its limits;
 a b j m n o u v z y: see lib/propagate_completion; c d e p r: see lib/retention.
 ]]
 local function parse_record(text)

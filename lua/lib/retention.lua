@@ -28,7 +28,7 @@ end
 
 -- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
 local function on_task_keys(id, command, ...)
-  for _, kind in ipairs({ 'p:', 'checkpoint:', 'steps:', 'spawned:' }) do
+  for _, kind in ipairs({ 'p:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
     redis.call(command, KEYS[1] .. kind .. id, ...)
   end
 end
@@ -38,7 +38,7 @@ local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
   if string.sub(task.text, task.args_start, task.args_start) == '@'
-    or task.flags ~= '-' and string.find(task.flags, '[std]') then
+    or task.flags ~= '-' and string.find(task.flags, '[stdf]') then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
   end
 end
@@ -98,7 +98,8 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
-      key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id))
+      key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id),
+      key('output:', id))
   end
 
   -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a dead letter.

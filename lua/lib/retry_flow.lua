@@ -63,7 +63,7 @@ local function make_retry(flow, flows)
   -- flags: to be added; the record must have one at least.
   local function reset_to_waiting(task, flags)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
-    task.flags = string.gsub(task.flags, '[^ajrdstmn]', '') .. flags
+    task.flags = string.gsub(task.flags, '[^ajrdstfmn]', '') .. flags
     change_counter(task.queue, 'waiting', 1)
     task.state, task.version, task.since, task.worker = 'w', task.version + 1, now, '-'
     task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'

@@ -38,7 +38,7 @@ local function continue_child(old)
   local child = load_record(old.id) or old
   if child ~= old then
     child.version = child.version + old.version
-    for letter in string.gmatch(old.flags, '[srdt]') do add_flag(child, letter) end
+    for letter in string.gmatch(old.flags, '[srdtf]') do add_flag(child, letter) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
 end
@@ -54,6 +54,8 @@ local function spawn_child(request, create)
   local key = KEYS[1] .. 'spawned:' .. parent_id
   local first_digest, first = string.match(redis.call('HGET', key, 'k:' .. name) or '', '^(%S+) (%S+)$')
   if first and first_digest ~= digest then return { 'different', first } end
+  if string.find(parent.flags, 'f', 1, true) then wake_readers(parent_id) end
+  if is_on_other_shard(parent_id) then wake_readers(id) end -- they may have looked for it already
   if is_on_other_shard(first or id) then
     if first and first ~= id then return { 'different', first } end
     redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. id)

@@ -61,6 +61,7 @@ local repairs = {
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
   steps = repair_leftover('steps:', 'steps of a missing task'),
+  output = repair_leftover('output:', 'output of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'), needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),

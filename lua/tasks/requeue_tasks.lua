@@ -49,7 +49,7 @@ local function requeue(task)
   if task.state == 's' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id, KEYS[1] .. 'spawned:' .. task.id) end
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
-  local flags = string.gsub(task.flags, '[^ajrdstmnvzy]', '')
+  local flags = string.gsub(task.flags, '[^ajrdstfmnvzy]', '')
   if not option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 0 then
     flags = string.gsub(flags, 'z', '') -- its old edges are gone, and new ones are for its next end
   end

@@ -113,6 +113,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._unavailable = unavailable_reason
         self._waits = None
         self._steps = None
+        self._output = None
         self._main_task = running_task()
         self._client: Any = None
         self._progress = _NO_PROGRESS

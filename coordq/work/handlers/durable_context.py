@@ -28,6 +28,7 @@ from coordq.work.tasks.options import INSTEAD_OF, NAMES
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.steps import StepCall, Steps
     from coordq.work.tasks.calls.steps import StoredStep
 
@@ -81,6 +82,9 @@ class ContextBackendProtocol(Protocol):
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         """Store a step; if the claim is lost, the run is stopped."""
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk of output; if the claim is lost, the run is stopped."""
 
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancel what a suspended handler still awaits beside the caller."""
@@ -138,6 +142,7 @@ class DurableContext:
         "_cancelled",
         "_claim",
         "_main_task",
+        "_output",
         "_over",
         "_steps",
         "_unavailable",
@@ -150,6 +155,7 @@ class DurableContext:
     _backend: ContextBackendProtocol | None
     _unavailable: str
     _main_task: object
+    _output: OutputWriter | None
     _over: bool
     _steps: Steps | None
     _waits: Waits | None
@@ -205,9 +211,24 @@ class DurableContext:
         if self._steps is None:
             from coordq.work.handlers.steps import Steps
 
-            self._steps = Steps(self._claim, backend, self._waits_of_run())
+            self._steps = Steps(self._claim, backend, self._waits_of_run(), self._writer)
         call = self._steps.identify(key, fn, args, kwargs)
         return self._steps.run(call) if self._is_awaited() else self._steps.run_blocking(call)
+
+    def emit(self, chunk: Any) -> Any:
+        """Add a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
+
+        Returns when Redis has it. If a step runs again, readers are told to drop its earlier
+        chunks. Outside steps, a chunk that an earlier run has emitted is not sent again.
+
+        Raises InvalidInput, PayloadTooLarge, RedisFull.
+        """
+        from coordq.work.tasks.output.model import CHUNK_MAX
+        from coordq.work.tasks.type_codec import dump_json
+
+        body = dump_json("A chunk of output", chunk, CHUNK_MAX, exact=False)
+        step = self._step.id if self._step else ""
+        return self._run_on_backend("emit", lambda _: self._writer().write(step, body))
 
     def checkpoint(self, state: Any) -> Any:
         """Save `state` (any JSON, up to 1 MiB), so that a later run can continue from here.
@@ -378,6 +399,11 @@ class DurableContext:
         if self._steps is not None:
             await self._steps.close()
 
+    async def finish_output(self) -> None:
+        """Drop the chunks outside steps that only earlier runs have emitted. For the executor."""
+        if (saved := getattr(self._claim, "saved_state", None)) and "" in saved.emitters:
+            await self._writer().write("", b"")
+
     async def start_over(self) -> None:
         """Delete the checkpoint and the steps, so that they are done again. For the executor."""
         backend = self._usable_backend("start_over")
@@ -389,6 +415,15 @@ class DurableContext:
     def _step(self) -> StepCall | None:
         """The step inside which the caller runs."""
         return self._steps.current if self._steps else None
+
+    def _writer(self) -> OutputWriter:
+        if self._output is None:
+            from coordq.work.handlers.output import OutputWriter
+
+            self._output = OutputWriter(
+                self._claim, self._usable_backend("emit"), self._waits_of_run()
+            )
+        return self._output
 
     def _refuse_inside_step(self, method: str) -> None:
         if step := self._step:

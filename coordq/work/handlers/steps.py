@@ -22,6 +22,7 @@ from coordq.work.tasks.calls.steps import StoredStep
 
 if TYPE_CHECKING:
     from coordq.work.handlers.durable_context import ContextBackendProtocol
+    from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.wait_state import Waits
 
 _AFTER_FAILURE: Final = "for different calls, one of which has failed"
@@ -59,7 +60,14 @@ class StepCall:
 class Steps:
     """The steps of one run. Its coroutines run on the worker's event loop."""
 
-    def __init__(self, claim: Any, backend: ContextBackendProtocol, waits: Waits) -> None:
+    def __init__(
+        self,
+        claim: Any,
+        backend: ContextBackendProtocol,
+        waits: Waits,
+        output: Callable[[], OutputWriter],
+    ) -> None:
+        self._output = output
         self._claim = claim
         self._backend = backend
         self._waits = waits
@@ -140,6 +148,8 @@ class Steps:
         self._running.add(step)
         try:
             body = await self._stored_result(step)
+            if body is None and self._waits.emitters:
+                await self._output().restart(step.id, self._stored or ())
         except BaseException:
             await self._end(step, None)
             raise

@@ -45,6 +45,10 @@ class SavedState(JSONFields):
     """Hashes of the subjects of the steps, waits and spawns that came before the checkpoint."""
     round: int = 0
     """Of a callback: differs for each end of its flow, and is 0 for the first."""
+    chunks: int = 0
+    """How many chunks the handler had emitted outside steps before the checkpoint."""
+    emitters: Sequence[str] = ()
+    """The ids of the steps that have emitted, and "" if the handler has."""
 
 
 _EMPTY: Final = SavedState()
@@ -57,9 +61,10 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         for name, text in fields.items()
         if name.startswith(WAIT)
     }
-    state, _, hashes = fields.get(STATE, b"null").partition(b"\n")
-    completed = hashes.decode().split()
-    return SavedState(read_json(state), came, completed, int(fields.get("round", 0)))
+    state, hashes, chunks, *_ = *fields.get(STATE, b"null").split(b"\n"), b"", b""
+    completed, flow_end = hashes.decode().split(), int(fields.get("round", 0))
+    emitters = [str(read_json(name[2:])) for name in fields if name.startswith("o:")]
+    return SavedState(read_json(state), came, completed, flow_end, int(chunks or 0), emitters)
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
@@ -75,12 +80,15 @@ class Waits:
 
     __slots__ = (
         "_before_checkpoint",
+        "_chunks_before_checkpoint",
         "_completed",
         "_occurrences",
         "_published",
         "_saved",
         "_state_digest",
         "branches",
+        "chunks",
+        "emitters",
         "state",
         "state_was_read",
         "suspended_by",
@@ -98,6 +106,10 @@ class Waits:
         """Whether the handler knows its checkpoint, and so may leave out what came before it."""
         self._published: dict[tuple[str, str], str] = {}
         """By topic and checkpoint: the hash of all that the run has published without a key."""
+        self._chunks_before_checkpoint = self._saved.chunks
+        self.chunks = 0
+        """The number of the handler's last chunk outside steps, from 1."""
+        self.emitters = set(self._saved.emitters)
         self.suspended_by: Suspended | None = None
         """The wait that ended the run, although the handler may not have noticed."""
 
@@ -116,6 +128,10 @@ class Waits:
         since = step.id if step else self._state_digest if self.state_was_read else ""
         found = published[topic, since] = digest(published.get((topic, since), since), content)
         return found
+
+    def next_chunk(self) -> int:
+        """The index of the next chunk outside steps. Reading the checkpoint skips earlier ones."""
+        return max(self.chunks, self._chunks_before_checkpoint if self.state_was_read else 0)
 
     def key_for_flow_end(self, key: str) -> str:
         """The key of a spawn or publish. In a callback it is new after each retry of the flow."""
@@ -140,10 +156,12 @@ class Waits:
         self._completed.add(subject)
 
     def with_completed(self, state: bytes) -> bytes:
-        """A checkpoint as it is stored: a second line lists the calls that came before it."""
+        """A checkpoint as it is stored: two more lines have the calls and chunks before it."""
         self._before_checkpoint.update(map(_hash, self._completed))
         self._completed.clear()
-        return f"{state.decode()}\n{' '.join(self._before_checkpoint)}".rstrip().encode()
+        chunks = self._chunks_before_checkpoint = self.next_chunk()
+        lines = state.decode(), " ".join(self._before_checkpoint), str(chunks or "")
+        return "\n".join(lines).rstrip().encode()
 
     def has_unused_answer(self, key: str) -> bool:
         """Whether an approval with this key was answered, for a proposal that has not come up."""

@@ -36,6 +36,7 @@ from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWai
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
 from coordq.work.tasks.shards.api import enqueue_rest, flush_outboxes
+from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
     Item,
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
     from coordq.work.claims.api import AsyncClaimedTask
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.output.model import OutputItem
+    from coordq.work.tasks.output.streams import AsyncOutputStreams
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -78,6 +81,12 @@ class AsyncTaskHandle(Generic[R]):
         """Yields the task after each change until the end, as `client.tasks.follow` does."""
         return self._tasks.follow(self.id, timeout=timeout)
 
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> AsyncIterator[OutputItem]:
+        """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
+
     async def get(self) -> Task:
         """Returns the task as it is now. Raises TaskNotFound."""
         return await self._tasks.get(self.id)
@@ -101,6 +110,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
         self._poller = AsyncTaskPoller(engine, TASKS)
+        self._streams: dict[str, AsyncOutputStreams] = {}  # filled on first use, by any thread
 
     @classmethod
     def for_client(cls, client: AsyncClient) -> Self:
@@ -320,6 +330,32 @@ class AsyncTasksAPI(AsyncAPIBase):
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
 
+    def stream(
+        self,
+        task_id: str,
+        *,
+        after: str | None = None,
+        children: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[OutputItem]:
+        """Yields what a task passes to `ctx.emit`. The last item says how the task has ended.
+
+        Args:
+            task_id: the task.
+            after: the `cursor` of the last item that the reader has. Default: read from the start.
+            children: also read all its descendants, and end when they have ended too.
+            timeout: seconds for the whole stream. None: without limit.
+
+        Raises TaskNotFound, NotFound (output-lost), InvalidInput (invalid-cursor), WaitTimeout,
+        RedisUnreachable; in a task CoordqError (blocking-wait).
+        """
+        from coordq.work.tasks.output.streams import AsyncOutputStreams
+
+        check_shards_exist([queries.check_task_id(task_id)], self._shards)
+        streams = self._streams.setdefault("output", AsyncOutputStreams(self._engine))
+        limit = arguments.timeout("timeout", timeout)
+        return streams.open(task_id, after or "", limit, children=children)
+
     # -- change --------------------------------------------------------------------------------
 
     async def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
@@ -521,3 +557,5 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Sends what is pending, and stops waiting for results."""
         await self._batcher.close()
         await self._completions.close()
+        if streams := self._streams.get("output"):
+            await streams.close()

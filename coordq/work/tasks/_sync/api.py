@@ -36,6 +36,7 @@ from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
 from coordq.work.tasks.shards._sync.api import enqueue_rest, flush_outboxes
+from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
     Item,
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
     from coordq.work.claims._sync.api import ClaimedTask
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.output._sync.streams import OutputStreams
+    from coordq.work.tasks.output.model import OutputItem
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -78,6 +81,12 @@ class TaskHandle(Generic[R]):
         """Yields the task after each change until the end, as `client.tasks.follow` does."""
         return self._tasks.follow(self.id, timeout=timeout)
 
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> Iterator[OutputItem]:
+        """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
+
     def get(self) -> Task:
         """Returns the task as it is now. Raises TaskNotFound."""
         return self._tasks.get(self.id)
@@ -101,6 +110,7 @@ class TasksAPI(APIBase):
         self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
         self._poller = TaskPoller(engine, TASKS)
+        self._streams: dict[str, OutputStreams] = {}  # filled on first use, by any thread
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
@@ -320,6 +330,32 @@ class TasksAPI(APIBase):
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
 
+    def stream(
+        self,
+        task_id: str,
+        *,
+        after: str | None = None,
+        children: bool = False,
+        timeout: float | None = None,
+    ) -> Iterator[OutputItem]:
+        """Yields what a task passes to `ctx.emit`. The last item says how the task has ended.
+
+        Args:
+            task_id: the task.
+            after: the `cursor` of the last item that the reader has. Default: read from the start.
+            children: also read all its descendants, and end when they have ended too.
+            timeout: seconds for the whole stream. None: without limit.
+
+        Raises TaskNotFound, NotFound (output-lost), InvalidInput (invalid-cursor), WaitTimeout,
+        RedisUnreachable; in a task CoordqError (blocking-wait).
+        """
+        from coordq.work.tasks.output._sync.streams import OutputStreams
+
+        check_shards_exist([queries.check_task_id(task_id)], self._shards)
+        streams = self._streams.setdefault("output", OutputStreams(self._engine))
+        limit = arguments.timeout("timeout", timeout)
+        return streams.open(task_id, after or "", limit, children=children)
+
     # -- change --------------------------------------------------------------------------------
 
     def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
@@ -517,3 +553,5 @@ class TasksAPI(APIBase):
         """Sends what is pending, and stops waiting for results."""
         self._batcher.close()
         self._completions.close()
+        if streams := self._streams.get("output"):
+            streams.close()

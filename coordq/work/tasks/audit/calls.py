@@ -38,6 +38,7 @@ _KINDS_BY_PREFIX: Final = {
     "limit-waiting:": "park",
     "checkpoint:": "saved",
     "steps:": "steps",
+    "output:": "output",
     "pending-parents:": "need",
     "children:": "children",
     "spawned:": "spawned",

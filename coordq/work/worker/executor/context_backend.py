@@ -108,9 +108,18 @@ class ContextBackend:
                 "allowed. Store the data elsewhere and return where it is.",
                 size=len(step.body),
             )
+        await self._write(claim, store_step(claim.key, step))
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk of output, in the same way as a step."""
+        from coordq.work.tasks.output.calls import emit
+
+        await self._write(claim, emit(claim.key, serial, step, index, chunk))
+
+    async def _write(self, claim: Any, call: Call[bool]) -> None:
         while True:
             try:
-                if await self._engine.run(store_step(claim.key, step)):
+                if await self._engine.run(call):
                     return
                 await self._lost(claim)
             except RedisUnreachable:  # giving up would mean to pay for the step again

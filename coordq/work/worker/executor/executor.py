@@ -321,6 +321,8 @@ class Executor:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, None)
+        if run.ctx is not None:
+            await run.ctx.finish_output()
         return self._succeeded(run, value)
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:

@@ -1,0 +1,51 @@
+# Generated from ../streams.py by scripts/generate_sync_client.py: do not edit.
+"""The output streams that one client reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from coordq.base.blocking_waits import check_may_wait
+from coordq.base.clock import monotonic
+from coordq.engine.loop_local import LoopLocal
+from coordq.engine.sync_engine import Engine
+from coordq.engine.sync_loop_runner import LoopRunner
+from coordq.work.tasks.output.model import OutputItem
+from coordq.work.tasks.output.reader import OutputReader
+from coordq.work.tasks.output.watcher import OutputWatchers
+from coordq.work.tasks.results.completion import TASKS
+
+
+class OutputStreams:
+    """Runs readers on an event loop, where they share their connections."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._namespace = engine.namespace
+        self._runner = LoopRunner()
+        self._watchers = LoopLocal(lambda: OutputWatchers(engine.address, engine.redis_timeout_s))
+
+    def open(
+        self, task_id: str, after: str, timeout: float | None, *, children: bool
+    ) -> Iterator[OutputItem]:
+        """Checks the cursor, and returns the items after it."""
+        reader = OutputReader(self._watchers, task_id, after, children=children)
+        check_may_wait(self._namespace, "task", task_id)
+        return self._items(reader, task_id, timeout)
+
+    def _items(
+        self, reader: OutputReader, task_id: str, timeout: float | None
+    ) -> Iterator[OutputItem]:
+        began = monotonic()
+        while True:
+            left_s = None if timeout is None else began + timeout - monotonic()
+            if left_s is not None and left_s <= 0:
+                raise TASKS.too_late(task_id, timeout or 0)
+            for item in self._runner.run(partial(reader.read, left_s)):
+                yield item
+                if item.kind == "end":
+                    return
+
+    def close(self) -> None:
+        """Closes the connections. Those who still read get ClientClosed."""
+        self._runner.close(self._watchers.close)

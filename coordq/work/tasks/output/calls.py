@@ -1,0 +1,42 @@
+"""Calls that write and read the output of tasks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from coordq.base.content_hash import short_hash
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+from coordq.work.tasks.output.model import OUTPUT_MAX
+
+
+class OutputPosition(NamedTuple):
+    """What a reader knows of one task; see lua/tasks/read_output.lua."""
+
+    task_id: str
+    read: int
+    state: str
+    spawned: int
+
+
+OutputPage = tuple[str, int, list[bytes]]
+"""The new `state` and `spawned`, and the items."""
+
+
+def emit(claim_key: str, serial: int, step: str, index: int, chunk: bytes) -> Call[bool]:
+    """Set a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
+    args = claim_key, serial, json.dumps(step), index, chunk, short_hash(chunk), OUTPUT_MAX
+    return Call("tasks/emit", shard_of(claim_key), args, bool)
+
+
+def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[OutputPage | None]]:
+    """Read the pages after the first few positions, all of one shard. None: nothing is new."""
+
+    def read(reply: Any) -> list[OutputPage | None]:
+        return [(page[0].decode(), page[1], page[2]) if page else None for page in reply]
+
+    args = mailbox, *chain.from_iterable(positions)
+    return Call("tasks/read_output", shard_of(positions[0].task_id), args, read)

@@ -1,0 +1,120 @@
+"""Reads the output of a task and its descendants from a cursor on.
+
+Each task has an output of its own, on its own shard. A cursor has a part for each task that has
+been read: the end of its id, and the number of items.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from coordq.base.json_fields import read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.loop_local import LoopLocal
+from coordq.errors import InvalidInput, NotFound, UnrecognizedData
+from coordq.work.tasks.model import TaskState, task_not_found
+from coordq.work.tasks.output.calls import OutputPosition
+from coordq.work.tasks.output.model import OutputItem
+from coordq.work.tasks.output.watcher import NextPage, OutputWatchers
+
+_TAIL: Final = 8
+_CURSOR: Final = re.compile(r"\w{8}\d{1,12}(\.\w{8}\d{1,12})*", re.ASCII)
+_ENDS: Final = {"s": TaskState.SUCCEEDED, "f": TaskState.FAILED, "c": TaskState.CANCELLED}
+
+
+class OutputReader:
+    """One call of `client.tasks.stream`."""
+
+    def __init__(
+        self, watchers: LoopLocal[OutputWatchers], task_id: str, after: str, *, children: bool
+    ) -> None:
+        parts = after.split(".") if isinstance(after, str) and _CURSOR.fullmatch(after) else ()
+        if after and not (parts and parts[0][:_TAIL] == task_id[-_TAIL:]):
+            raise InvalidInput(
+                f"{after!r:.80} is not a cursor of task {task_id}. Pass the cursor of an item of "
+                "its stream, or none to read from the start.",
+                code="invalid-cursor",
+            )
+        self._watchers = watchers
+        self._root = task_id
+        self._cursor = {task_id[-_TAIL:]: 0} | {one[:_TAIL]: int(one[_TAIL:]) for one in parts}
+        self._spawned = 0 if children else -1
+        self._tasks: dict[str, OutputPosition] = {}
+        self._parents: dict[str, str] = {}
+        self._pages: dict[str, NextPage] = {}
+        self._is_last_round = False
+        self._add(task_id, task_id)
+
+    async def read(self, timeout_s: float | None) -> Iterable[OutputItem]:
+        """Waits for a page of one task, and returns its items. There may be none."""
+        if all(one.state not in {"", "r"} for one in self._tasks.values()):
+            # A child may have been created or requeued since it was read, so look once more.
+            unsure = [one for one in self._tasks.values() if one.state != "s"]
+            if self._is_last_round or all(one.task_id == self._root for one in unsure):
+                return [self._end()]
+            self._is_last_round = True
+            for one in unsure:
+                self._tasks[one.task_id] = one._replace(state="")
+                self._pages.pop(one.task_id, None)
+        for task_id, position in self._tasks.items():
+            if task_id not in self._pages and position.state != "s":
+                self._pages[task_id] = self._watchers.get().of(task_id).next_page(position)
+        await asyncio.wait(self._pages.values(), timeout=timeout_s, return_when="FIRST_COMPLETED")
+        done = next((task_id for task_id, page in self._pages.items() if page.done()), None)
+        return () if done is None else await self._take_page(done)
+
+    def _add(self, task_id: str, parent: str) -> None:
+        read = self._cursor.get(task_id[-_TAIL:], 0)
+        self._tasks.setdefault(task_id, OutputPosition(task_id, read, "", self._spawned))
+        self._parents.setdefault(task_id, parent)
+
+    async def _take_page(self, task_id: str) -> Iterable[OutputItem]:
+        before, page = self._tasks[task_id], self._pages.pop(task_id).result()
+        if isinstance(page, Exception):
+            raise page.with_traceback(None)
+        state, spawned, texts = page
+        if state == "missing" and task_id == self._root:
+            raise task_not_found(task_id)
+        if state == "gap":
+            raise _lost(task_id)
+        if spawned != before.spawned:
+            for child in await self._watchers.get().of(task_id).children(task_id):
+                self._add(child, task_id)
+        if texts or state == "r":
+            self._is_last_round = False
+        self._tasks[task_id] = OutputPosition(task_id, before.read + len(texts), state, spawned)
+        return (self._item(task_id, at, text) for at, text in enumerate(texts, before.read + 1))
+
+    def _item(self, task_id: str, number: int, text: bytes) -> OutputItem:
+        try:
+            step, index, *chunk = read_json(text)
+        except READ_ERRORS as error:
+            message = f"The output of task {task_id} was not written by coordq."
+            raise UnrecognizedData(message, id=task_id) from error
+        self._cursor[task_id[-_TAIL:]] = number
+        kind: Final = "chunk" if chunk else "drop"
+        return OutputItem(kind, self._cursor_text(), task_id, step, index, *chunk[:1])
+
+    def _end(self) -> OutputItem:
+        for one in self._tasks.values():
+            # A parent that did not succeed may have ended before it could create the child.
+            has_existed = one.read or self._tasks[self._parents[one.task_id]].state == "s"
+            if one.state == "missing" and has_existed:
+                raise _lost(one.task_id)
+        state = _ENDS[self._tasks[self._root].state]
+        return OutputItem("end", self._cursor_text(), self._root, state=state)
+
+    def _cursor_text(self) -> str:
+        return ".".join(f"{tail}{read}" for tail, read in self._cursor.items())
+
+
+def _lost(task_id: str) -> NotFound:
+    return NotFound(
+        f"Output of task {task_id} that this reader has not seen is no longer stored: it was more "
+        "than a task keeps, or has expired. Use the task's result instead.",
+        code="output-lost",
+        id=task_id,
+    )

@@ -1,0 +1,125 @@
+"""Waits for new output on one shard, for all readers of a client.
+
+One connection waits on a mailbox, and another reads the pages of many readers in each call. A
+reader asks for its next page when it has taken the last one, so nothing piles up for a slow one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+from uuid import uuid4
+from weakref import WeakValueDictionary
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.clock import monotonic
+from coordq.base.ids import shard_of
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, PAGE
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import ClientClosed
+from coordq.work.tasks import operations
+from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_output
+
+POSITIONS_PER_CALL: Final = 100
+NextPage = asyncio.Future[OutputPage | Exception]
+
+
+class OutputWatcher:
+    """Serves the readers of one shard."""
+
+    def __init__(self, engine: AsyncEngine, shard: int) -> None:
+        self._engine = engine
+        self._shard = shard
+        self._mailbox = uuid4().hex[:12]
+        self._wanted = WeakValueDictionary[OutputPosition, NextPage]()
+        """Only readers hold the futures, so a reader that is gone leaves nothing behind."""
+        self._due: dict[OutputPosition, None] = {}
+        self._reading = asyncio.Lock()
+        self._tasks = BackgroundTasks(self._fail)
+        self._listener: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[None] | None = None
+
+    def next_page(self, position: OutputPosition) -> NextPage:
+        """Returns the future of the next page, which is shared by all readers at this position."""
+        if (future := self._wanted.get(position)) is None:
+            future = self._wanted[position] = NextPage()
+            self._read_soon([position])
+        return future
+
+    async def children(self, task_id: str) -> Iterable[str]:
+        """Returns the ids of a task's children, without opening another connection."""
+        async with self._reading:
+            return (await operations.get_children(self._engine, task_id)).values()
+
+    def _read_soon(self, positions: Iterable[OutputPosition]) -> None:
+        self._due.update(dict.fromkeys(positions))
+        if self._due and (self._reader is None or self._reader.done()):
+            self._reader = self._tasks.start(self._read())
+
+    async def _read(self) -> None:
+        while positions := list(islice(self._due, POSITIONS_PER_CALL)):
+            for position in positions:  # before the call, during which it may become due again
+                del self._due[position]
+            async with self._reading:
+                pages = await self._engine.run(read_output(self._mailbox, positions))
+            self._due = dict.fromkeys(positions[len(pages) :]) | self._due
+            for position, page in zip(positions, pages, strict=False):
+                if page is not None:
+                    self._resolve(position, page)
+                elif self._listener is None or self._listener.done():
+                    self._listener = self._tasks.start(self._listen())
+
+    async def _listen(self) -> None:
+        connection = await self._engine.dedicated(self._shard)
+        key = keys.mailbox(keys.root(self._engine.namespace, self._shard), self._mailbox)
+        check_at = monotonic() + BLOCK_S
+        try:
+            while self._wanted:
+                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+                if reply:
+                    ids = {reply[1], *(await connection.execute("LPOP", key, PAGE) or ())}
+                    self._read_soon(one for one in self._wanted if one.task_id.encode() in ids)
+                if not reply or monotonic() >= check_at:  # a message may be lost with a server
+                    self._read_soon(self._wanted)
+                    check_at = monotonic() + BLOCK_S
+        finally:
+            self._listener = None  # before the connection closes: a new reader starts another
+            await connection.close()
+
+    def _resolve(self, position: OutputPosition, page: OutputPage | Exception) -> None:
+        if (future := self._wanted.pop(position, None)) is not None:
+            future.set_result(page)
+
+    def _fail(self, error: BaseException) -> None:
+        assert isinstance(error, Exception)
+        for position in list(self._wanted):
+            self._resolve(position, error)
+
+    async def close(self) -> None:
+        """Stops reading. Those who still wait get ClientClosed."""
+        await self._tasks.close()
+        self._fail(ClientClosed("The client was closed while it read the output of a task."))
+
+
+class OutputWatchers:
+    """The watchers of one event loop. They have their own engine, as a sync client needs one."""
+
+    def __init__(self, address: RedisURL, redis_timeout_s: float | None) -> None:
+        self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-output")
+        self._by_shard: dict[int, OutputWatcher] = {}
+
+    def of(self, task_id: str) -> OutputWatcher:
+        """Returns the watcher of a task's shard."""
+        if (shard := shard_of(task_id)) not in self._by_shard:
+            self._by_shard[shard] = OutputWatcher(self._engine, shard)
+        return self._by_shard[shard]
+
+    async def close(self) -> None:
+        """Closes the watchers and their connections."""
+        for watcher in list(self._by_shard.values()):
+            await watcher.close()
+        await self._engine.close()
