@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +23,7 @@ from coordq.engine import keys
 from coordq.errors import ClientClosed, PayloadTooLarge, TaskNotFound, WaitTimeout
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.tasks.output import calls, watcher
+from tests.pages import read_page
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -54,8 +59,6 @@ def crash_once(ctx: Context[Client], marker: str) -> None:
 
     def write() -> None:
         if not Path(marker).exists():
-            import os
-
             ctx.emit("lost")
             Path(marker).touch()
             os._exit(1)
@@ -70,7 +73,7 @@ def client(redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> I
     """A client with a worker. Its readers never look again by themselves: they must be woken."""
     monkeypatch.setattr(watcher, "BLOCK_S", 600)
     with (
-        coordq.connect(redis_url, namespace=namespace, shards=4) as made,
+        coordq.connect(f"{redis_url}?shards=4", namespace=namespace) as made,
         InProcessWorker(made, agent),
     ):
         yield made
@@ -281,16 +284,19 @@ def test_a_reader_behind_the_bound_gets_an_error(client: Client) -> None:
 
 def test_a_write_counts_once_and_only_under_its_claim(client: Client) -> None:
     """A repeated or delayed call must not drop the chunks that came after it."""
-    handle = client.tasks.enqueue("by hand", queue="nobody")
+    handle = client.tasks.enqueue("manual", queue="nobody")
     claim = client.tasks.claim(handle.id, me="test")
-    first, second = (calls.emit(claim.key, at + 1, "s#1", at, b'"%d"' % at) for at in range(2))
+    first, second, third = (calls.emit(claim.key, n + 1, "s#1", n, b"%d" % n) for n in range(3))
 
-    assert all(client.engine.run(call) for call in (first, first, second, first, second))
+    with ThreadPoolExecutor() as pool:
+        for call in first, second, first:
+            assert all(pool.map(client.engine.run, [call] * 8))
     assert not client.engine.run(calls.emit(f"{handle.id}|1", 9, "s#1", 0, b'"stale"'))
-    items: list[OutputItem] = []
+    client.engine.run(third)
+
+    assert [one.chunk for one in islice(handle.stream(), 3)] == [0, 1, 2]
     with pytest.raises(WaitTimeout):
-        items.extend(handle.stream(timeout=1))
-    assert [one.chunk for one in items] == ["0", "1"]
+        list(handle.stream(timeout=0.05))
 
 
 def test_bad_input_is_refused(client: Client) -> None:
@@ -335,7 +341,7 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
 
     async def main() -> None:
         async with await coordq.connect_async(server.url) as client:
-            handles = await client.tasks.enqueue_many([("by hand", {})] * 150)
+            handles = await client.tasks.enqueue_many([("manual", {})] * 150)
             claims = [await client.tasks.claim(one.id, me="test") for one in handles]
             streams = [one.stream(timeout=60) for one in handles * 2]
             for at in range(2):
@@ -346,5 +352,29 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
                     await client.engine.run(calls.emit(claim.key, at + 1, "", at, b"%d" % at))
                 assert {one.chunk for one in await waiting} == {at}
                 assert 1 <= str(server.ask("CLIENT", "LIST")).count("coordq-output") <= 2
+
+    asyncio.run(main())
+
+
+def test_the_examples_of_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
+    """The endpoint continues after Last-Event-ID."""
+    first, fold, endpoint = re.findall(r"(?s)```python\n(.*?)```", read_page("agents/streaming"))
+    names: dict[str, Any] = {}
+    exec(compile(first + fold, "guide", "exec", dont_inherit=True), names)  # noqa: S102 - our page
+    assert capsys.readouterr().out == "Paris is the capital."
+    items = [OutputItem("chunk", "", "t", "", at, at) for at in range(3)]
+    assert names["current_chunks"]([*items, OutputItem("drop", "", "t", "", 1)]) == [0]
+    pytest.importorskip("fastapi")
+    httpx = pytest.importorskip("httpx")
+    exec(endpoint, names)  # noqa: S102 - our page
+
+    async def main() -> None:
+        web = httpx.AsyncClient(transport=httpx.ASGITransport(names["app"]), base_url="http://app")
+        async with web, await coordq.connect_async("fake://") as client:
+            names["app"].state.client, url = client, f"/runs/{names['handle'].id}/output"
+            events = (await web.get(url)).text.split("\n\n")
+            rest = await web.get(url, headers={"Last-Event-ID": events[1].split()[1]})
+            assert rest.text.split("\n\n") == events[2:]
+            assert json.loads(events[-2].partition("data: ")[2])["state"] == "succeeded"
 
     asyncio.run(main())
