@@ -352,9 +352,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         from coordq.work.tasks.output.streams import AsyncOutputStreams
 
         check_shards_exist([queries.check_task_id(task_id)], self._shards)
-        streams = self._streams.setdefault("output", AsyncOutputStreams(self._engine))
+        if (streams := self._streams.get("output")) is None:
+            streams = self._streams.setdefault("output", AsyncOutputStreams(self._engine))
         limit = arguments.timeout("timeout", timeout)
-        return streams.open(task_id, after or "", limit, children=children)
+        return streams.read(task_id, after or "", limit, children=children)
 
     # -- change --------------------------------------------------------------------------------
 

@@ -305,7 +305,7 @@ def test_bad_input_is_refused(client: Client) -> None:
     other = client.tasks.enqueue("branch", {"path": "bb"})
     for cursor in "7", next(other.stream()).cursor:
         with raises_code("invalid-cursor"):
-            handle.stream(after=cursor)
+            next(handle.stream(after=cursor))
     with pytest.raises(TaskNotFound):
         next(client.tasks.stream(new_id(0)))
     with pytest.raises(PayloadTooLarge):
@@ -356,6 +356,7 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
     asyncio.run(main())
 
 
+@pytest.mark.integration
 def test_the_examples_of_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
     """The endpoint continues after Last-Event-ID."""
     first, fold, endpoint = re.findall(r"(?s)```python\n(.*?)```", read_page("agents/streaming"))

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.loop_local import LoopLocal
@@ -18,8 +19,10 @@ from coordq.errors import InvalidInput, NotFound, UnrecognizedData
 from coordq.work.tasks.model import TaskState, task_not_found
 from coordq.work.tasks.output.calls import OutputPosition
 from coordq.work.tasks.output.model import OutputItem
-from coordq.work.tasks.output.watcher import NextPage, OutputWatchers
+from coordq.work.tasks.output.watcher import NextPage, OutputWatcher
 
+Watchers = list[LoopLocal[OutputWatcher]]
+"""By shard."""
 _TAIL: Final = 8
 _CURSOR: Final = re.compile(r"\w{8}\d{1,12}(\.\w{8}\d{1,12})*", re.ASCII)
 _ENDS: Final = {"s": TaskState.SUCCEEDED, "f": TaskState.FAILED, "c": TaskState.CANCELLED}
@@ -28,9 +31,7 @@ _ENDS: Final = {"s": TaskState.SUCCEEDED, "f": TaskState.FAILED, "c": TaskState.
 class OutputReader:
     """One call of `client.tasks.stream`."""
 
-    def __init__(
-        self, watchers: LoopLocal[OutputWatchers], task_id: str, after: str, *, children: bool
-    ) -> None:
+    def __init__(self, watchers: Watchers, task_id: str, after: str, *, children: bool) -> None:
         parts = after.split(".") if isinstance(after, str) and _CURSOR.fullmatch(after) else ()
         if after and not (parts and parts[0][:_TAIL] == task_id[-_TAIL:]):
             raise InvalidInput(
@@ -61,7 +62,7 @@ class OutputReader:
                 self._pages.pop(one.task_id, None)
         for task_id, position in self._tasks.items():
             if task_id not in self._pages and position.state != "s":
-                self._pages[task_id] = self._watchers.get().of(task_id).next_page(position)
+                self._pages[task_id] = self._watchers[shard_of(task_id)].get().next_page(position)
         await asyncio.wait(self._pages.values(), timeout=timeout_s, return_when="FIRST_COMPLETED")
         done = next((task_id for task_id, page in self._pages.items() if page.done()), None)
         return () if done is None else await self._take_page(done)
@@ -81,7 +82,7 @@ class OutputReader:
         if state == "gap":
             raise _lost(task_id)
         if spawned != before.spawned:
-            for child in await self._watchers.get().of(task_id).children(task_id):
+            for child in await self._watchers[shard_of(task_id)].get().children(task_id):
                 self._add(child, task_id)
         if texts or state == "r":
             self._is_last_round = False

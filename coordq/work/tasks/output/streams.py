@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -14,7 +15,7 @@ from coordq.engine.async_loop_runner import AsyncLoopRunner
 from coordq.engine.loop_local import LoopLocal
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
-from coordq.work.tasks.output.watcher import OutputWatchers
+from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
 
 
@@ -24,19 +25,15 @@ class AsyncOutputStreams:
     def __init__(self, engine: AsyncEngine) -> None:
         self._namespace = engine.namespace
         self._runner = AsyncLoopRunner()
-        self._watchers = LoopLocal(lambda: OutputWatchers(engine.address, engine.redis_timeout_s))
+        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s)
+        self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
 
-    def open(
+    async def read(
         self, task_id: str, after: str, timeout: float | None, *, children: bool
     ) -> AsyncIterator[OutputItem]:
-        """Checks the cursor, and returns the items after it."""
-        reader = OutputReader(self._watchers, task_id, after, children=children)
+        """Yields the items after a cursor."""
         check_may_wait(self._namespace, "task", task_id)
-        return self._items(reader, task_id, timeout)
-
-    async def _items(
-        self, reader: OutputReader, task_id: str, timeout: float | None
-    ) -> AsyncIterator[OutputItem]:
+        reader = OutputReader(self._watchers, task_id, after, children=children)
         began = monotonic()
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
@@ -49,4 +46,4 @@ class AsyncOutputStreams:
 
     async def close(self) -> None:
         """Closes the connections. Those who still read get ClientClosed."""
-        await self._runner.close(self._watchers.close)
+        await self._runner.close(lambda: asyncio.gather(*(one.close() for one in self._watchers)))

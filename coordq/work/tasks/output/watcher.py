@@ -15,7 +15,6 @@ from weakref import WeakValueDictionary
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
-from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE
@@ -29,10 +28,10 @@ NextPage = asyncio.Future[OutputPage | Exception]
 
 
 class OutputWatcher:
-    """Serves the readers of one shard."""
+    """Serves one event loop. It has its own engine, as that of a sync client would block."""
 
-    def __init__(self, engine: AsyncEngine, shard: int) -> None:
-        self._engine = engine
+    def __init__(self, address: RedisURL, timeout_s: float | None, shard: int) -> None:
+        self._engine = AsyncEngine(address, redis_timeout_s=timeout_s, name="coordq-output")
         self._shard = shard
         self._mailbox = uuid4().hex[:12]
         self._wanted = WeakValueDictionary[OutputPosition, NextPage]()
@@ -102,24 +101,5 @@ class OutputWatcher:
     async def close(self) -> None:
         """Stops reading. Those who still wait get ClientClosed."""
         await self._tasks.close()
-        self._fail(ClientClosed("The client was closed while it read the output of a task."))
-
-
-class OutputWatchers:
-    """The watchers of one event loop. They have their own engine, as a sync client needs one."""
-
-    def __init__(self, address: RedisURL, redis_timeout_s: float | None) -> None:
-        self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-output")
-        self._by_shard: dict[int, OutputWatcher] = {}
-
-    def of(self, task_id: str) -> OutputWatcher:
-        """Returns the watcher of a task's shard."""
-        if (shard := shard_of(task_id)) not in self._by_shard:
-            self._by_shard[shard] = OutputWatcher(self._engine, shard)
-        return self._by_shard[shard]
-
-    async def close(self) -> None:
-        """Closes the watchers and their connections."""
-        for watcher in list(self._by_shard.values()):
-            await watcher.close()
         await self._engine.close()
+        self._fail(ClientClosed("The client was closed while it read the output of a task."))

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from functools import partial
 
@@ -13,7 +14,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.engine.sync_loop_runner import LoopRunner
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.reader import OutputReader
-from coordq.work.tasks.output.watcher import OutputWatchers
+from coordq.work.tasks.output.watcher import OutputWatcher
 from coordq.work.tasks.results.completion import TASKS
 
 
@@ -23,19 +24,15 @@ class OutputStreams:
     def __init__(self, engine: Engine) -> None:
         self._namespace = engine.namespace
         self._runner = LoopRunner()
-        self._watchers = LoopLocal(lambda: OutputWatchers(engine.address, engine.redis_timeout_s))
+        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s)
+        self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
 
-    def open(
+    def read(
         self, task_id: str, after: str, timeout: float | None, *, children: bool
     ) -> Iterator[OutputItem]:
-        """Checks the cursor, and returns the items after it."""
-        reader = OutputReader(self._watchers, task_id, after, children=children)
+        """Yields the items after a cursor."""
         check_may_wait(self._namespace, "task", task_id)
-        return self._items(reader, task_id, timeout)
-
-    def _items(
-        self, reader: OutputReader, task_id: str, timeout: float | None
-    ) -> Iterator[OutputItem]:
+        reader = OutputReader(self._watchers, task_id, after, children=children)
         began = monotonic()
         while True:
             left_s = None if timeout is None else began + timeout - monotonic()
@@ -48,4 +45,4 @@ class OutputStreams:
 
     def close(self) -> None:
         """Closes the connections. Those who still read get ClientClosed."""
-        self._runner.close(self._watchers.close)
+        self._runner.close(lambda: asyncio.gather(*(one.close() for one in self._watchers)))
