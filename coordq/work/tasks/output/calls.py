@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 from coordq.base.content_hash import short_hash
@@ -38,5 +37,5 @@ def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[
     def read(reply: Any) -> list[OutputPage | None]:
         return [(page[0].decode(), page[1], page[2]) if page else None for page in reply]
 
-    args = mailbox, *chain.from_iterable(positions)
+    args: tuple[Any, ...] = mailbox, *(field for one in positions for field in one)
     return Call("tasks/read_output", shard_of(positions[0].task_id), args, read)
