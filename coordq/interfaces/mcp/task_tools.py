@@ -82,7 +82,7 @@ async def flow_run(
 async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
     """Reads a task or a flow. Raises TaskNotFound if the id is neither."""
     try:
-        return await ctx.client.tasks.get(id)
+        return await ctx.client.tasks.get(id, load_blobs=False)
     except TaskNotFound:
         with suppress(FlowNotFound):
             return await ctx.client.flows.get(id, steps=False)
