@@ -63,6 +63,7 @@ nav:
   - Agents:
       - agents/steps.md
       - agents/budgets.md
+      - agents/streaming.md
       - agents/messages.md
       - agents/fleet.md
       - agents/topologies.md

@@ -112,6 +112,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.options import TaskOptions as TaskOptions
+    from coordq.work.tasks.output.model import OutputItem as OutputItem
 
 __version__ = "0.1.0"
 
@@ -135,6 +136,7 @@ _MODULE_OF = {
     "AsyncTaskHandle": "coordq.work.tasks.api",
     "Backoff": "coordq.work.tasks.backoff",
     "Batch": "coordq.work.handlers.batch",
+    "Budget": "coordq.work.tasks.calls.budgets",
     "CausalContext": "coordq.fleet.bus.causal.clock",
     "CausalRelation": "coordq.fleet.bus.causal.clock",
     "Certificate": "coordq.coordination.verdicts.protocol.certificate",
@@ -167,6 +169,7 @@ _MODULE_OF = {
     "Message": "coordq.fleet.bus.model",
     "MetricsCollector": "coordq.interfaces.metrics.collector",
     "Middleware": "coordq.work.handlers.middleware",
+    "OutputItem": "coordq.work.tasks.output.model",
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",
     "PlanConflict": "coordq.coordination.plans.model",
@@ -193,7 +196,6 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
-    "Budget": "coordq.work.tasks.calls.budgets",
     "StepRecord": "coordq.work.tasks.calls.steps",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",

@@ -39,6 +39,7 @@ _KINDS_BY_PREFIX: Final = {
     "checkpoint:": "saved",
     "budget:": "budget",
     "steps:": "steps",
+    "output:": "output",
     "pending-parents:": "need",
     "children:": "children",
     "spawned:": "spawned",

@@ -126,6 +126,18 @@ class ContextBackend:
             except (RedisUnreachable, BlobStoreUnavailable):  # or the step would be paid again
                 await asyncio.sleep(OUTAGE_PAUSE_S)
 
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk, after an outage if need be. If the claim is lost, stop the run."""
+        from coordq.work.tasks.output.calls import emit
+
+        while True:
+            try:
+                if await self._engine.run(emit(claim.key, serial, step, index, chunk)):
+                    return
+                await self._lost(claim)
+            except RedisUnreachable:  # or the step that emits would fail
+                await asyncio.sleep(OUTAGE_PAUSE_S)
+
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancel what a suspended handler still awaits beside the caller."""
         self._stop(claim.key, SUSPENDED)

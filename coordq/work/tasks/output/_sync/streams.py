@@ -1,0 +1,48 @@
+# Generated from ../streams.py by scripts/generate_sync_client.py: do not edit.
+"""The output streams that one client reads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+
+from coordq.base.blocking_waits import check_may_wait
+from coordq.base.clock import monotonic
+from coordq.engine.loop_local import LoopLocal
+from coordq.engine.sync_engine import Engine
+from coordq.engine.sync_loop_runner import LoopRunner
+from coordq.work.tasks.output.model import OutputItem
+from coordq.work.tasks.output.reader import OutputReader
+from coordq.work.tasks.output.watcher import OutputWatcher
+from coordq.work.tasks.results.completion import TASKS
+
+
+class OutputStreams:
+    """Runs readers on an event loop, where they share their connections."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._namespace = engine.namespace
+        self._runner = LoopRunner()
+        make = partial(OutputWatcher, engine.address, engine.redis_timeout_s)
+        self._watchers = [LoopLocal(partial(make, shard)) for shard in range(engine.shards)]
+
+    def read(
+        self, task_id: str, after: str, timeout: float | None, *, children: bool
+    ) -> Iterator[OutputItem]:
+        """Yields the items after a cursor."""
+        check_may_wait(self._namespace, "task", task_id)
+        reader = OutputReader(self._watchers, task_id, after, children=children)
+        began = monotonic()
+        while True:
+            left_s = None if timeout is None else began + timeout - monotonic()
+            if left_s is not None and left_s <= 0:
+                raise TASKS.too_late(task_id, timeout or 0)
+            for item in self._runner.run(partial(reader.read, left_s)):
+                yield item
+                if item.kind == "end":
+                    return
+
+    def close(self) -> None:
+        """Closes the connections. Those who still read get ClientClosed."""
+        self._runner.close(lambda: asyncio.gather(*(one.close() for one in self._watchers)))
