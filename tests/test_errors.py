@@ -30,6 +30,7 @@ EXPECTED = {
     "blob-lost": ("CoordqError", 1),
     "blob-store-unavailable": ("BlobStoreUnavailable", 4),
     "blocking-wait": ("CoordqError", 1),
+    "budget-exceeded": ("BudgetExceeded", 1),
     "breaker-not-found": ("NotFound", 3),
     "breaker-open": ("BreakerOpen", 5),
     "bulkhead-full": ("BulkheadFull", 5),

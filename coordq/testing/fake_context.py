@@ -152,6 +152,12 @@ class _Recorder:
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         self.steps.append((step.key, read_json(step.body)))
 
+    async def book_spending(self, claim: Any, /) -> None:
+        """Do nothing: the context keeps the sum itself."""
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Do nothing: it has no budget."""
+
     async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
         if chunk:
             self.emitted.append(read_json(chunk))

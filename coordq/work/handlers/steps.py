@@ -147,9 +147,10 @@ class Steps:
             raise self._waits.suspended_by or asyncio.CancelledError
         self._running.add(step)
         try:
-            body = await self._stored_result(step)
-            if body is None and self._waits.emitters:
-                await self._output().restart(step.id, self._stored or ())
+            if (body := await self._stored_result(step)) is None:
+                await self._backend.check_budget(self._claim, f"Step {step.key!r}")
+                if self._waits.emitters:
+                    await self._output().restart(step.id, self._stored or ())
         except BaseException:
             await self._end(step, None)
             raise
@@ -182,6 +183,8 @@ class Steps:
                 self._waits.completed(f"step {step.name}")
                 if step.parent and self._stored is not None:  # for a retry of the parent
                     self._stored[step.id] = stored
+            elif step.cost:
+                await self._backend.book_spending(self._claim)
         finally:
             self._leave(step)
 

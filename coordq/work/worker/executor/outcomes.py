@@ -52,6 +52,7 @@ FINAL_CODES: Final = (
     "ambiguous-key",
     "blob-lost",
     "blocking-wait",
+    "budget-exceeded",
     "hop-limit-exceeded",
     "inside-step",
     "no-blob-store",
