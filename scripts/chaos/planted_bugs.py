@@ -35,14 +35,13 @@ BUGS: Final = {
     ),
     "success-on-claim": PlantedBug(
         "lua/lib/grant_claims.lua",
-        "    'PX', lease_ms * 2)\n  return reply\nend",
+        "    'PX', lease_ms * 2)\n",
         "    'PX', lease_ms * 2)\n"
         "  for i, task in ipairs(tasks) do\n"
         "    redis.call('ZREM', KEYS[1] .. 'lease', members[i])\n"
         "    change_counter(task.queue, 'running', -1)\n"
         "    end_task(task, 's', 'null', '')\n"
-        "  end\n"
-        "  return reply\nend",
+        "  end\n",
         frozenset({"premature-success"}),
     ),
     "missing-enqueue": PlantedBug(
@@ -184,6 +183,30 @@ BUGS: Final = {
         "  if verdict == 'r' or verdict == 'p' then\n",
         "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
         frozenset({"unread"}),
+    ),
+    "last-step-not-replayed": PlantedBug(
+        "lua/tasks/get_steps.lua",
+        "math.floor(redis.call('HLEN', key) / 2) do",
+        "math.floor(redis.call('HLEN', key) / 2) - 1 do",
+        frozenset({"step"}),
+    ),
+    "approval-of-any-request": PlantedBug(
+        "lua/tasks/resolve_approval.lua",
+        "ARGV[8] ~= (wait.request or task.id)",
+        "false",
+        frozenset({"approval"}),
+    ),
+    "no-drop": PlantedBug(
+        "lua/tasks/emit.lua",
+        "if replaces then append(",
+        "if replaces and chunk ~= '' then append(",
+        frozenset({"output"}),
+    ),
+    "spending-counts-twice": PlantedBug(
+        "lua/lib/budget.lua",
+        "return math.max(0, total - before)",
+        "return total",
+        frozenset({"budget"}),
     ),
     "plan-drops-delta": PlantedBug(
         "lua/plans/exchange.lua",

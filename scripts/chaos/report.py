@@ -13,6 +13,7 @@ from chaos.checks.checker import CheckResult
 from chaos.checks.messages import count_proven
 from chaos.checks.violation import Violation
 from chaos.faults import InjectedFault
+from chaos.history.agent_run_history import AgentRun
 from chaos.history.bus_history import ListenerRun
 from chaos.history.history import FLOW_TASK, History, TaskRun
 from chaos.history.state_history import StateHistory
@@ -161,6 +162,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "descendants of cancelled orders": len(history.orders.ancestors),
         "answers received": sum(map(len, history.orders.answers.values())),
         "votes in sessions": len(history.orders.votes),
+        **_agent_run_figures(list(history.agent_runs.values())),
         "waited for limits": kinds["waiting-for-limit"],
         "messages acknowledged": len(history.bus.messages),
         "turns acknowledged": len(history.bus.turns),
@@ -185,6 +187,21 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "stuck": by_rule["stuck"],
         "violations": len(result.violations),
         "lost by failovers": len(result.excused),
+    }
+
+
+def _agent_run_figures(runs: Sequence[AgentRun]) -> dict[str, int]:
+    reviews = [run.reviews[0] for run in runs if run.reviews]
+    items = Counter(item[0] for review in reviews for item in review.items)
+    return {
+        "agent runs": len(runs),
+        "agent runs: read to their end": len(reviews),
+        "agent runs: steps executed": sum(len(run.executions) for run in runs),
+        "agent runs: steps stored": sum(len({one[:2] for one in run.results}) for run in runs),
+        "agent runs: approvals": sum(len(run.accepted) for run in runs),
+        "agent runs: chunks read": items["chunk"],
+        "agent runs: drops read": items["drop"],
+        "agent runs: budgets raised": sum(len({cap for _, cap in run.caps}) > 1 for run in runs),
     }
 
 

@@ -48,6 +48,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--engine", choices=ENGINES, default="single", help="how Redis runs; %(default)s")
     add("--consensus", action="store_true", help="three voters elect the leader, and fail too")
     add("--durability", choices=DURABILITY, default="primary", help="of enqueueing; %(default)s")
+    add("--shards", type=int, default=2, help="how many; %(default)s")
     add("--workers", type=int, default=3, help="how many; %(default)s")
     add("--supervisors", type=int, default=2, help="how many; %(default)s")
     add("--duration", dest="duration_s", type=seconds, default=0.0, help="long enough by default")

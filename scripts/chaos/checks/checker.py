@@ -22,6 +22,10 @@
 | `side-effect` | a spawned task is committed once, however often its parent runs |
 | `descendant` | no task starts after the task that it descends from was cancelled |
 | `answer` | an answer belongs to one question; each participant's answer to a turn is kept |
+| `step` | a stored step does not run again, and every run gets its result |
+| `approval` | a request takes one answer, which goes to the one call that made the request |
+| `output` | a reader that reconnects has, after the drops, exactly the text of the stored steps |
+| `budget` | spending is booked once, at the latest with its step; no step begins at the cap |
 | `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `limit` | a limit is never exceeded, and nobody keeps a slot |
 | `message` | each group handles a message, or has a dead letter with a reason |
@@ -57,8 +61,8 @@ the journals.
 What a failover of Redis lost is removed from the history, except that fences still have to grow. A
 task, flow, message or turn that was acknowledged in the lost period may be missing, and a message
 whose acknowledgement was lost comes again: these violations are `excused`. A flow of which
-something was lost may end in another way than its shape says, but it must end. `plans` and `memory`
-say what a failover excuses there.
+something was lost may end in another way than its shape says, but it must end. `plans`, `memory`
+and `agent_runs` say what a failover excuses there.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from chaos.checks.agent_runs import check_agent_runs
 from chaos.checks.answers import check_answers
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
@@ -306,6 +311,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_callbacks,
     check_spawned_tasks,
     check_answers,
+    check_agent_runs,
     check_limits,
     check_messages,
     check_deliveries,

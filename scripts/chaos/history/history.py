@@ -9,6 +9,7 @@ from pathlib import Path
 from sys import intern
 from typing import Final
 
+from chaos.history.agent_run_history import KINDS, AgentRun, read_agent_run_line
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
 from chaos.history.order_history import OrderHistory
@@ -97,6 +98,8 @@ class History:
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
     orders: OrderHistory = field(default_factory=OrderHistory)
+    agent_runs: dict[str, AgentRun] = field(default_factory=dict)
+    """By the id of the task that has the budget."""
     state: StateHistory = field(default_factory=StateHistory)
     events: dict[int, list[Event]] = field(default_factory=dict)
     """By shard, in the order of the stream, without those that failovers lost."""
@@ -209,6 +212,8 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:
                 history.parent_results[task_id, int(fence)] = intern(results)
             case ["resource-answer", task_id, fence, answer]:
                 history.resource_answers.append((task_id, int(fence), intern(answer)))
+            case [kind, *_] if kind in KINDS:
+                read_agent_run_line(history.agent_runs, line)
             case _:
                 history.orders.read(line)
                 history.bus.read(line)

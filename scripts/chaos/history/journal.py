@@ -30,6 +30,14 @@ A handler
     descendant-added <order> <id>
     answer-received <task or session> <question> <answer, JSON> <ms>
     poll-opening <session>
+A handler of `agent_runs`; each line has <research> <ms> after its kind
+    step-began <id> <step> <fence> <serial> <cost> <called ms>
+    step-returned <id> <step> <result, JSON>
+    approval-received <id> <number> <proposal, JSON> <value, JSON>
+    approval-accepted <request>
+    budget-set <cap>
+    output-refused <code>
+    run-reviewed <items, steps, results and spending, JSON>
 A listener
     voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>

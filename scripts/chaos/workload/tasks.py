@@ -15,11 +15,15 @@ from coordq.work.tasks.backoff import Backoff
 BACKOFF: Final = Backoff(base=0.1, max=1.0)
 PERSISTENT: Final[dict[str, Any]] = {"backoff": BACKOFF, "max_attempts": 50}
 """Options of tasks that write to Redis: a full Redis refuses that, which costs an attempt."""
+AGENT_RUN: Final[dict[str, Any]] = PERSISTENT | {"result_ttl": 300}
+"""Options of the tasks of `agent_runs`, which may be read long after their end."""
+AMPLE_BUDGET: Final = 1_000_000
 MADE_BY_HANDLERS: Final = frozenset(
     {"charge", "approver", "canceller", "grandchild", "unreliable", "operator"}
+    | {"assistant", "reviewer"}
 )
-"""Names of the tasks that `orders` spawns."""
-MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price"})
+"""Names of the tasks that `orders` and `agent_runs` make."""
+MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price", "reviewer"})
 """Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 UNIQUE_KEYS: Final = 12
@@ -36,7 +40,8 @@ RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
 
 SHARES: Final = {
-    "quick": 575,  # does nothing
+    "quick": 569,  # does nothing
+    "research": 6,  # has steps, output, approvals and a budget, see `agent_runs`
     "sleep": 80,  # waits asynchronously
     "blocking": 30,  # blocks a thread
     "limited": 60,  # counts against limits, by a key
@@ -112,6 +117,13 @@ def _limited(rng: random.Random) -> PlannedTask:
     return replace(task, options=task.options | {"limits": limits})
 
 
+def _research(rng: random.Random) -> PlannedTask:
+    """Half of them use up their budget, at any of their steps; half of those then get more."""
+    cap = rng.choice((rng.randrange(10, 110, 5), AMPLE_BUDGET))
+    args = {"cap": cap, "is_raised": rng.random() < 0.5}
+    return PlannedTask("research", args, AGENT_RUN | {"budget": cap})
+
+
 def _short_s(rng: random.Random) -> float:
     return round(rng.uniform(0.01, 0.15), 3)
 
@@ -133,6 +145,7 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
     ),
     "limited": lambda rng, *_: _limited(rng),
     "cancelled": lambda rng, *_: _cancelled(rng),
+    "research": lambda rng, *_: _research(rng),
     "order": lambda *_: PlannedTask("order", options=PERSISTENT),
     "cancelled_order": lambda *_: PlannedTask("cancelled_order", options=PERSISTENT),
     "poll": lambda *_: PlannedTask("poll", options=PERSISTENT),

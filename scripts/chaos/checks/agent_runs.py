@@ -1,0 +1,154 @@
+"""Checks the steps, approvals, output and budgets of `workload.agent_runs`. No I/O.
+
+A result is known to be stored when `ctx.step` has returned it, or a reviewer has found it. A worker
+that has lost its claim does not know what later runs store, and may still execute such a step. So
+executions are compared by their fences, and not by the clock.
+
+What a killed worker has spent last may never be booked. But a run books its total with each step
+that it stores, so all that it had spent until then must count.
+
+Steps and chunks write no events, so nobody sees which of them a failover has lost. A violation is
+excused unless Redis had one master, and a replica that kept up, for the whole life of the run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import combinations
+from typing import Any, Final
+
+from chaos.checks.flows import CRASHED_TOO_OFTEN
+from chaos.checks.task_timeline import TaskTimeline
+from chaos.checks.violation import Violation
+from chaos.history.agent_run_history import AgentRun, Review, StepResult
+from chaos.history.history import History
+
+AT_THE_CAP: Final = ("budget-exceeded", "task-failed")
+"""The reasons of a run that its budget has stopped, or one of its children."""
+BY_FAULTS: Final = (CRASHED_TOO_OFTEN, "wait-expired")
+ID_TIME: Final = slice(9)
+"""The part of its id that a child has from its parent."""
+
+
+def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
+    """Checks each run together with its children."""
+    poisoned = {
+        task_id[ID_TIME]
+        for task_id, one in timelines.items()
+        if (one.name, one.detail) == ("assistant", CRASHED_TOO_OFTEN)
+    }
+    for root, run in history.agent_runs.items():
+        timeline = timelines.get(root, TaskTimeline())
+        excused = not history.state.is_durable(run.first_ms, run.last_ms)
+        for rule, found in (
+            ("step", _check_steps(run)),
+            ("approval", _check_approvals(run)),
+            ("output", _check_output(run, timeline)),
+            ("budget", _check_spending(run)),
+            ("budget", _check_cap(run)),
+            ("failed", () if root[ID_TIME] in poisoned else _check_failure(run, timeline)),
+        ):
+            for evidence in dict.fromkeys(found):
+                yield Violation(rule, root, evidence, excused=excused)
+
+
+def _first_results(run: AgentRun) -> dict[tuple[str, str], StepResult]:
+    """By task and step."""
+    latest_first = sorted(run.results, key=lambda one: one.ms, reverse=True)
+    return {(one.task_id, one.step): one for one in latest_first}
+
+
+def _check_steps(run: AgentRun) -> Iterator[str]:
+    """A step has one result, from a call of its own function, and is not executed after that."""
+    stored = _first_results(run)
+    executed = {(one.task_id, one.step, (one.fence, one.serial)) for one in run.executions}
+    for task_id, step, words, _ in run.results:
+        if words != (first := stored[task_id, step]).words:
+            yield f"{step} of {task_id} returned {first.words}, and then {words}"
+        if (task_id, step, first.origin) not in executed:
+            yield f"{step} of {task_id} returned {first.words}, the result of another step"
+    for task_id, step, origin in sorted(executed):
+        if (task_id, step) in stored and origin > (kept := stored[task_id, step].origin):
+            yield f"{step} of {task_id} was stored by fence {kept[0]}, and ran under {origin[0]}"
+    for review in run.reviews:
+        for task_id, step in sorted(stored.keys() - {(one[0], one[1]) for one in review.steps}):
+            yield f"{step} of {task_id} has returned, and is not stored at the end"
+
+
+def _check_approvals(run: AgentRun) -> Iterator[str]:
+    """A request takes one answer, which goes to one call with the proposal that was shown."""
+    for request, times in Counter(run.accepted).items():
+        if times > 1:
+            yield f"{times} answers to request {request} were accepted"
+    for number, proposal, value in run.approvals:
+        if value[1] != proposal:
+            yield f"call {number} proposed {proposal}, and got the approval of {value[1]}"
+    for one, other in combinations(run.approvals, 2):
+        is_same_call = (one.number, one.proposal) == (other.number, other.proposal)
+        if is_same_call and one.value != other.value:
+            yield f"call {one.number} was answered with {one.value}, and with {other.value}"
+        if not is_same_call and one.value[0] == other.value[0]:
+            yield f"calls {one.number} and {other.number} got the approval of {one.value[0]}"
+
+
+def _check_output(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
+    """After the drops, a reader has the words of the stored steps, and those of the last run."""
+    if timeline.ended != "failed":  # a dead letter may have been purged
+        yield from (f"its reader was told {code}" for code in run.refusals)
+    for review in run.reviews:
+        read = _apply_drops(review)
+        expected = {(task_id, step): words for task_id, step, words, _ in review.steps}
+        expected |= {(task_id, ""): words for task_id, words in review.results.items()}
+        # a task that has failed keeps the chunks of what it has not completed
+        expected |= {key: [] for key in read if key not in expected and key[0] in review.results}
+        for (task_id, step), words in expected.items():
+            if (chunks := read[task_id, step]) != list(enumerate(words)):
+                yield f"{step or 'the handler'} of {task_id} emitted {words}; {chunks} was read"
+
+
+def _apply_drops(review: Review) -> defaultdict[tuple[str, str], list[tuple[int, Any]]]:
+    """The chunks with their indexes, by task and step."""
+    read = defaultdict[tuple[str, str], list[tuple[int, Any]]](list)
+    for kind, task_id, step, index, chunk in review.items:
+        if kind == "chunk":
+            read[task_id, step].append((index, chunk))
+        else:
+            read[task_id, step] = [one for one in read[task_id, step] if one[0] < index]
+    return read
+
+
+def _check_spending(run: AgentRun) -> Iterator[str]:
+    """The budget has what was spent up to the last stored step of each run, and nothing twice."""
+    stored, booked_until = _first_results(run), Counter[tuple[str, int]]()
+    for result in stored.values():
+        fence, serial = result.origin
+        booked_until[result.task_id, fence] = max(booked_until[result.task_id, fence], serial)
+    booked = (one for one in run.executions if one.serial <= booked_until[one.task_id, one.fence])
+    least, most = sum(one.cost for one in booked), sum(one.cost for one in run.executions)
+    costs = {(one.task_id, one.step): one.cost for one in run.executions}
+    for review in run.reviews:
+        if not least <= review.spent <= most:
+            yield f"its budget counts {review.spent:g} units, and not {least} to {most}"
+        for task_id, step, _, cost in review.steps:
+            if cost != costs.get((task_id, step), cost):
+                yield f"{step} of {task_id} cost {costs[task_id, step]}, and has {cost:g} stored"
+
+
+def _check_cap(run: AgentRun) -> Iterator[str]:
+    """No step begins that was called when the stored steps had used up the budget."""
+    stored = _first_results(run)
+    costs = {(one.task_id, one.step): one.cost for one in run.executions}
+    for one in run.executions:
+        cap = max(cap for ms, cap in run.caps if ms <= one.began_ms)
+        spent = sum(costs.get(key, 0) for key, first in stored.items() if first.ms < one.called_ms)
+        if spent >= cap:
+            yield f"{one.step} of {one.task_id} began when {spent} of {cap} units were spent"
+
+
+def _check_failure(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
+    """Apart from crashes, only its budget stops a run, and only when that is used up."""
+    if timeline.ended == "failed" and timeline.detail not in BY_FAULTS:
+        spent, cap = sum(one.cost for one in run.executions), min(cap for _, cap in run.caps)
+        if timeline.detail not in AT_THE_CAP or spent < cap:
+            yield f"research failed: {timeline.detail}, with {spent} of {cap} units spent"
