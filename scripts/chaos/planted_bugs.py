@@ -184,10 +184,10 @@ BUGS: Final = {
         "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
         frozenset({"unread"}),
     ),
-    "last-step-not-replayed": PlantedBug(
+    "first-steps-not-replayed": PlantedBug(
         "lua/tasks/get_steps.lua",
-        "math.floor(redis.call('HLEN', key) / 2) do",
-        "math.floor(redis.call('HLEN', key) / 2) - 1 do",
+        "for number = skip + 1,",
+        "for number = skip + 3,",
         frozenset({"step"}),
     ),
     "approval-of-any-request": PlantedBug(
@@ -199,7 +199,7 @@ BUGS: Final = {
     "no-drop": PlantedBug(
         "lua/tasks/emit.lua",
         "if replaces then append(",
-        "if replaces and chunk ~= '' then append(",
+        "if false then append(",
         frozenset({"output"}),
     ),
     "spending-counts-twice": PlantedBug(

@@ -36,13 +36,20 @@ SETTINGS: dict[str, Any] = {
     "only": FAULTS,
 }
 WITH_STATE = {"state": True, "producers": 2, "tasks": 50, "workers": 1, "faults": 0}
+OF_AGENT_RUNS = (
+    "first-steps-not-replayed",
+    "approval-of-any-request",
+    "no-drop",
+    "spending-counts-twice",
+)
 SETTINGS_OF: dict[str, dict[str, Any]] = {
     "early-group-cleanup": {"duration_s": 30},
     "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
     **{bug: WITH_STATE for bug in BUGS if bug.startswith(("plan-", "memory-"))},
+    **{bug: {"seed": 16, "faults": 0} for bug in OF_AGENT_RUNS},
 }
-"""More settings for single bugs: the leader cleans up every ten seconds, and a worker of the other
-version must be alive for some seconds."""
+"""More settings for single bugs: the leader cleans up every ten seconds, a worker of the other
+version must be alive for some seconds, and several agent runs must get to their approvals."""
 STALL_S = 15
 """When nothing has ended for so long in a run with a bug, the rest never will."""
 LONG_RUNS = ("early-group-cleanup", "duplicate-turn", "lost-message-ack")

@@ -37,6 +37,7 @@ APPROVAL_TIMEOUT_S: Final = 30.0
 """Ends a run whose reviewer has been in too many crashes."""
 RAISES_MAX: Final = 10
 """One is not always enough: a child may have been refused just before it, and fail just after."""
+_ENQUEUE: Final = "enqueue reviewer"
 
 
 class ModelError(Exception):
@@ -85,6 +86,12 @@ class _Run:
         self._journal.write(kind, self._root, monotonic_ms(), self._ctx.task_id, *fields)
 
 
+async def _enqueue_reviewer(ctx: Context, *, may_raise: bool) -> None:
+    """A step, or each run would make it again once it is a dead letter that has been purged."""
+    args, task_id = {"root": ctx.task_id, "may_raise": may_raise}, child_id(ctx.task_id, "reviewer")
+    await ctx.client.tasks.enqueue("reviewer", args, id=task_id, **AGENT_RUN)
+
+
 def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
     """Adds `research` and its children."""
 
@@ -94,8 +101,7 @@ def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
         me = ctx.task_id
         run = _Run(ctx, recorder, me)
         recorder.journal.write("budget-set", me, monotonic_ms(), cap)
-        args = {"root": me, "may_raise": is_raised}
-        await ctx.client.tasks.enqueue("reviewer", args, id=child_id(me, "reviewer"), **AGENT_RUN)
+        await ctx.step(_ENQUEUE, _enqueue_reviewer, ctx, may_raise=is_raised)
         headings = ["the same in each run", f"run {ctx.fence}"]
         for heading in headings:
             await ctx.emit(heading)
@@ -195,9 +201,10 @@ class _Review:
             steps += [
                 [task_id, f"{one.key}#{one.occurrence}", one.result, one.cost]
                 for one in await self._tasks.steps(task_id)
+                if one.key != _ENQUEUE
             ]
             if (task := await self._tasks.get(task_id)).state == "succeeded":
-                results[task_id] = task.result
+                results[task_id] = task.result or []
         for budget in await self._tasks.budgets(self._root):  # none if it was purged just now
             facts = [self._state["items"], steps, results, budget.spent]
             self.record("run-reviewed", json.dumps(facts))
