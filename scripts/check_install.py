@@ -118,6 +118,19 @@ with coordq.connect() as client:
         plan.add("docs", title="Write the guide")
     assert client.plans.open("release", me="bob")["docs"].title == "Write the guide"
 """,
+    "pydantic-ai": """
+import coordq, coordq.testing, pydantic_ai
+from coordq.integrations.pydantic_ai import CoordqDurability
+writer = pydantic_ai.Agent("test", name="writer", capabilities=[CoordqDurability()])
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> str:
+    return (await writer.run("hello")).output
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert client.tasks.steps(handle.id)[0].cost > 0
+""",
     "rq": """
 import coordq, redis, rq, subprocess, sys
 with coordq.connect("embedded://data"):

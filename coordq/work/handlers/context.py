@@ -98,6 +98,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         unavailable_reason: str = "",
         asynchronous: bool = True,
         max_attempts: int = 0,
+        main_task: object = None,
     ) -> None:
         self.agent = agent
         self.persona = persona
@@ -113,7 +114,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._unavailable = unavailable_reason
         self._waits = None
         self._steps = None
-        self._main_task = running_task()
+        self._main_task = main_task or running_task()
         self._client: Any = None
         self._progress = _NO_PROGRESS
         self._tasks = ()

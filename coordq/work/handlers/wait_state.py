@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 STATE: Final = "state"
 WAIT: Final = "w:"
 REPLAYED: Final = "_replayed"
-"""An attribute of the errors that a wait raises. Each later attempt would get the same error."""
+"""An attribute of errors that each later attempt would get too, such as those of waits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from coordq.work.handlers.call_site import find_call_site
 
 import coordq
 from coordq import Client
 from coordq.errors import BreakerOpen, BulkheadFull
 from coordq.fleet.breakers import api as async_api_breakers
-from coordq.work.handlers.call_site import find_call_site
 from tests.fleet.breakers.breaker_helpers import pass_time
 from tests.raising import raises_code
 from tests.servers import Server

@@ -39,7 +39,6 @@ class Execution:
     __slots__ = (
         "_cancellations",
         "_grace_s",
-        "_task",
         "_timer",
         "claim",
         "ctx",
@@ -47,6 +46,7 @@ class Execution:
         "handler",
         "phase",
         "reason",
+        "task",
     )
 
     def __init__(self, claim: Claim, handler: Handler, *, grace_s: float) -> None:
@@ -61,7 +61,7 @@ class Execution:
         """The reason of a failure if an exception is raised now."""
         self.ended = False
         """The handler has ended: it cannot be stopped any more."""
-        self._task: asyncio.Task[Any] = task
+        self.task: asyncio.Task[Any] = task
         self._timer: asyncio.TimerHandle | None = None
         self._cancellations = 0
         self._grace_s = grace_s
@@ -69,7 +69,7 @@ class Execution:
     @property
     def is_current(self) -> bool:
         """Whether the current asyncio task is the one of this run."""
-        return is_current_task(self._task)
+        return is_current_task(self.task)
 
     @property
     def timeout_ms(self) -> int:
@@ -95,7 +95,7 @@ class Execution:
 
     def set_timeout(self, timeout_ms: int) -> None:
         """Stop the run after `timeout_ms`, with the reason "timeout"."""
-        self._timer = self._task.get_loop().call_later(timeout_ms / 1000, self.stop, "timeout")
+        self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self.stop, "timeout")
 
     def mark_ended(self) -> None:
         """Note that the handler has ended. If it was not stopped before, it cannot be now."""
@@ -120,18 +120,18 @@ class Execution:
         if self._cancellations:
             _log.warning("task %s (%s) does not stop", self.claim.id, self.claim.name)
         self._cancellations += 1
-        self._task.cancel()
+        self.task.cancel()
         self._stop_timer()
-        self._timer = self._task.get_loop().call_later(self._grace_s, self._cancel)
+        self._timer = self.task.get_loop().call_later(self._grace_s, self._cancel)
 
     def undo_cancellation(self, error: asyncio.CancelledError | None) -> None:
         """Undo our own cancellations; raise `error` if somebody else's remains."""
         self.ended = True
         self._stop_timer()
         for _ in range(self._cancellations):
-            self._task.uncancel()
+            self.task.uncancel()
         self._cancellations = 0
-        if error is not None and self._task.cancelling():
+        if error is not None and self.task.cancelling():
             raise error
 
     def __str__(self) -> str:

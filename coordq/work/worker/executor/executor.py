@@ -20,13 +20,14 @@ from contextlib import suppress
 from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments
+from coordq.errors import InvalidArguments, Refused
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -68,6 +69,20 @@ _NO_REPORTER: Final = NullReporter()
 """For messages, whose progress nobody reads."""
 
 _log: Final = logging.getLogger("coordq.worker")
+_executors: Final[WeakSet[Executor]] = WeakSet()
+
+
+def current_context() -> Context | None:
+    """The context of the task that is calling, for integrations; None outside tasks.
+
+    It is looked up when it is needed, so that other tasks pay nothing for it. Raises Refused
+    (no-durable-context) in a thread, where the methods of the context cannot be awaited.
+    """
+    for claim in current_claims.get():
+        for executor in tuple(_executors):
+            if ctx := executor.context_of(claim):
+                return ctx
+    return None
 
 
 class _ExecutionMode:
@@ -137,6 +152,20 @@ class Executor:
         )
         self._modes: dict[str, _ExecutionMode] = {}
         self._running: dict[str, Execution] = {}
+        _executors.add(self)
+
+    def context_of(self, claim: Claim) -> Context | None:
+        """See `current_context`. It makes one for a handler that has no parameter `ctx`."""
+        run = self._running.get(claim.key)
+        if run is None or run.claim is not claim or run.handler.handles_messages:
+            return None
+        if not run.handler.is_async or run.task.get_loop() is not asyncio.get_running_loop():
+            raise Refused(
+                f"Task {claim.name!r} runs an agent in a thread, where its steps cannot be stored. "
+                "Make the handler or the tool async, and await the run of the agent.",
+                code="no-durable-context",
+            )
+        return run.ctx or self._context(run)
 
     def is_running(self, member: str) -> bool:
         """Whether the claim with this key runs here."""
@@ -253,24 +282,19 @@ class Executor:
         if timeout_ms:
             run.set_timeout(timeout_ms)
         if not mode.simple:
-            if handler.validate_by:
-                return await self._run_validated(run, arguments)
-            return await self._run_with_middleware(run, arguments)
-        if mode.wants_context:
-            return await self._run_with_context(run, arguments)
-        value = await handler.fn(**arguments)
-        return self._succeeded(run, value) if run.reason is None else await self._stopped(run)
-
-    async def _run_with_context(
-        self, run: Execution, arguments: dict[str, Any]
-    ) -> TaskOutcome | None:
-        ctx = self._context(run)
+            run_it = self._run_validated if handler.validate_by else self._run_with_middleware
+            return await run_it(run, arguments)
         try:
-            value = await run.handler.fn(ctx, **arguments)
+            if mode.wants_context:
+                value = await handler.fn(self._context(run), **arguments)
+            else:
+                value = await handler.fn(**arguments)
         except Exception:
-            await ctx.finish_steps()
+            if run.ctx is not None:
+                await run.ctx.finish_steps()
             raise
-        return await self._returned(run, value)
+        is_plain = run.reason is None and run.ctx is None
+        return self._succeeded(run, value) if is_plain else await self._returned(run, value)
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
         """The outcome of a run whose arguments do not fit its handler."""
@@ -343,6 +367,7 @@ class Executor:
             backend=None if handler.batch or handler.handles_messages else self._context_backend,
             unavailable_reason=_BATCHED if handler.batch else "",
             asynchronous=handler.is_async or awaited,
+            main_task=run.task,
             max_attempts=outcomes.attempts_of(claim, handler),
         )
         return ctx

@@ -52,6 +52,7 @@ FINAL_CODES: Final = (
     "blocking-wait",
     "hop-limit-exceeded",
     "inside-step",
+    "no-durable-context",
     "question-cycle",
     "result-not-json",
     "spawn-key-reused",
@@ -166,7 +167,7 @@ def _final_reason(error: BaseException) -> str:
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
     if not isinstance(error, CoordqError):
-        return ""
+        return "exception" if hasattr(error, REPLAYED) else ""
     is_final = isinstance(error, PayloadTooLarge) or hasattr(error, REPLAYED)
     return error.code if is_final or is_error(error, *FINAL_CODES) else ""
 

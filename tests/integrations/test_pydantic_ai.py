@@ -1,0 +1,279 @@
+"""A Pydantic AI agent inside a task pays for each model call and tool call once."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Client, Context
+from coordq.errors import TaskFailed
+from coordq.testing import InProcessWorker
+from tests.waiting import wait_until
+
+pytest.importorskip("pydantic_ai")
+
+from pydantic_ai import Agent, ModelHTTPError, RunContext, UsageLimits
+from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+from coordq.integrations.pydantic_ai import CoordqDurability
+
+pytestmark = pytest.mark.integration
+
+tasks = coordq.Agent("service")
+paid: list[str] = []
+deployed: list[Callable[[Any], Awaitable[Any]]] = []
+
+
+@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+async def run(ctx: Context) -> Any:
+    return await deployed[0](ctx)
+
+
+@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+async def run_without_context() -> Any:
+    return await deployed[0](None)
+
+
+@tasks.task
+def run_in_thread() -> Any:
+    return asyncio.run(new_agent().run("hello")).output
+
+
+@tasks.task
+async def double(n: int) -> int:
+    paid.append(f"double {n}")
+    return 2 * n
+
+
+@pytest.fixture(autouse=True)
+def worker(client: Client) -> Iterator[None]:
+    paid.clear()
+    with InProcessWorker(client, tasks):
+        yield
+
+
+def model(*calls: tuple[str, int], call_id: str = "") -> FunctionModel:
+    """Makes the calls together. Then it answers with the prompt or their results, and a number."""
+
+    async def stream(messages: list[Any], _info: Any) -> AsyncIterator[Any]:
+        paid.append("model")
+        number = len(paid)
+        if calls and len(messages) == 1:
+            for i, (tool, n) in enumerate(calls):
+                yield {
+                    i: DeltaToolCall(tool, json.dumps({"n": n}), tool_call_id=call_id or f"c{i}")
+                }
+        else:
+            yield " ".join(str(part.content) for part in messages[-1].parts)
+            yield f" ({number})"
+
+    return FunctionModel(stream_function=stream)
+
+
+def new_agent(*calls: tuple[str, int], name: str = "writer", **options: Any) -> Agent[Any, str]:
+    agent = Agent(model(*calls), name=name, capabilities=[CoordqDurability(**options)])
+
+    @agent.tool_plain
+    async def search(n: int) -> str:
+        paid.append(f"search {n}")
+        return f"found {n}"
+
+    @agent.tool_plain(requires_approval=True)
+    def delete(n: int) -> str:
+        paid.append(f"delete {n}")
+        return f"deleted {n}"
+
+    return agent
+
+
+def start(client: Client, handler: Callable[[Any], Awaitable[Any]], name: str = "run") -> Any:
+    deployed[:] = [handler]
+    return client.tasks.enqueue(name)
+
+
+def replayed(client: Client, handler: Callable[[Any], Awaitable[Any]]) -> tuple[Any, Any]:
+    """Runs a handler twice in one task, which must give the same. Returns that and the handle."""
+    results = []
+
+    async def twice(ctx: Context) -> None:
+        results.append(await handler(ctx))
+        if ctx.attempt == 1:
+            raise coordq.Retry
+
+    handle = start(client, twice)
+    handle.result(60)
+    assert results == [results[0]] * 2
+    return results[0], handle
+
+
+async def output(agent: Agent[Any, str], prompt: str = "hello", **options: Any) -> str:
+    return (await agent.run(prompt, **options)).output
+
+
+def next_request(client: Client, task_id: str) -> coordq.ApprovalRequest:
+    return wait_until(lambda: client.tasks.approvals(task_id), what="a request")[0]
+
+
+def test_model_calls_and_parallel_tool_calls_are_paid_once(client: Client) -> None:
+    """The keys are spelled out, because tasks that wait across an upgrade depend on them."""
+    agent = new_agent(("search", 1), ("search", 2), cost=lambda _: 7)
+
+    answer, handle = replayed(client, lambda _: output(agent))
+
+    assert answer == "found 1 found 2 (4)"
+    assert sorted(paid) == ["model", "model", "search 1", "search 2"]
+    assert {step.key: step.cost for step in client.tasks.steps(handle.id)} == {
+        "writer/1/model": 7,
+        "writer/1/search[c0]": 0,
+        "writer/1/search[c1]": 0,
+        "writer/2/model": 7,
+    }
+
+
+def test_text_is_emitted_once_and_a_handler_gets_the_events_too(client: Client) -> None:
+    """Also a handler that stops reading must not cut the text."""
+    seen = []
+
+    async def first_event(_run: Any, events: Any) -> None:
+        seen.append((await anext(events)).event_kind)
+
+    agent = new_agent(("search", 1), event_stream_handler=first_event)
+
+    answer, handle = replayed(client, lambda _: output(agent))
+
+    assert "".join(chunk.data for chunk in handle.stream()) == answer
+    assert seen == ["part_start", "function_tool_call", "function_tool_result", "part_start"]
+
+
+def test_outside_a_task_it_is_a_plain_agent() -> None:
+    """It does not even ask the model to stream, which this one cannot."""
+    from pydantic_ai import ModelResponse, TextPart
+
+    plain = FunctionModel(lambda *_: ModelResponse([TextPart("hi")]))
+    agent = Agent(plain, name="writer", capabilities=[CoordqDurability()])
+
+    assert asyncio.run(output(agent)) == "hi"
+
+
+def test_each_call_that_needs_an_approval_gets_its_own(client: Client) -> None:
+    """The model hears of a rejection. The handler needs no `ctx` for any of this."""
+    agent = new_agent(("delete", 1), ("search", 2), ("delete", 3))
+    handle = start(client, lambda _: output(agent), "run_without_context")
+
+    first = next_request(client, handle.id)
+    client.tasks.approve(handle.id, request=first.id)
+    second = next_request(client, handle.id)
+    client.tasks.reject(handle.id, request=second.id, note="keep it")
+
+    assert "keep it" in handle.result(60)
+    assert [first.proposal, second.proposal] == [
+        {"tool": "delete", "args": {"n": n}} for n in (1, 3)
+    ]
+    assert paid == ["model", "search 2", "delete 1", "model"]
+
+
+def test_parallel_tools_wait_for_tasks_beside_a_running_step(client: Client) -> None:
+    """A wait ends the run, and must neither lose the other tool's result nor cost an attempt."""
+    agent = new_agent(("delegate", 1), ("search", 2), ("delegate", 3))
+
+    @agent.tool(durable=False)
+    async def delegate(run: RunContext[Context], n: int) -> Any:
+        return await run.deps.wait_for(await run.deps.spawn(double, {"n": n}, key=f"double {n}"))
+
+    handle = start(client, lambda ctx: output(agent, deps=ctx))
+
+    assert handle.result(60) == "2 found 2 6 (5)"
+    assert sorted(paid) == ["double 1", "double 3", "model", "model", "search 2"]
+    assert handle.get().attempt == 1
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_agents_inside_parallel_tools_have_steps_of_their_own(
+    client: Client, *, durable: bool
+) -> None:
+    """Their tokens are spent too, whether or not the tool is a step."""
+    agent, helper = new_agent(("ask", 1), ("ask", 2)), new_agent(name="helper")
+
+    @agent.tool_plain(durable=durable)
+    async def ask(n: int) -> str:
+        return (await output(helper, f"question {n}")).partition(" (")[0]
+
+    answer, handle = replayed(client, lambda _: output(agent))
+
+    assert answer == "question 1 question 2 (4)"
+    assert len([step for step in client.tasks.steps(handle.id) if step.cost]) == len(paid) == 4
+
+
+def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(client: Client) -> None:
+    """The second attempt starts the parallel ones in the opposite order."""
+    agent = new_agent()
+
+    async def handler(ctx: Context) -> list[str]:
+        topics = "cd" if ctx.attempt == 1 else "dc"
+        runs = [output(agent, topic, run_id=topic * 300) for topic in topics]
+        answers = dict(zip(topics, await asyncio.gather(*runs), strict=True))
+        return [await output(agent, "a"), await output(agent, "b"), answers["c"], answers["d"]]
+
+    answers, _ = replayed(client, handler)
+
+    assert [answer[0] for answer in answers] == list("abcd")
+    assert len(paid) == 4
+
+
+def test_the_answer_of_a_fallback_stays_when_the_first_model_is_back(client: Client) -> None:
+    """Otherwise later steps would be replayed into another conversation."""
+
+    async def down_at_first(*_: Any) -> AsyncIterator[str]:
+        paid.append("first model")
+        if len(paid) == 1:
+            raise ModelHTTPError(503, "first")
+        yield "another answer"
+
+    second = model()
+    capabilities: Any = [ModelFallback(second), CoordqDurability(models={"second": second})]
+    agent = Agent(FunctionModel(stream_function=down_at_first), name="a", capabilities=capabilities)
+
+    answer, _ = replayed(client, lambda _: output(agent))
+
+    assert (answer, paid) == ("hello (2)", ["first model", "model"])
+
+
+async def in_parallel_without_ids(_ctx: Context) -> Any:
+    agent = new_agent()
+    return await asyncio.gather(output(agent, "a"), output(agent, "b"))
+
+
+async def over_its_limit(_ctx: Context) -> str:
+    return await output(new_agent(("search", 1)), usage_limits=UsageLimits(request_limit=1))
+
+
+async def with_a_result_that_is_no_json(_ctx: Context) -> str:
+    agent = new_agent(("opaque", 1))
+    agent.tool_plain(name="opaque")(lambda n: [n, object()])
+    return await output(agent)
+
+
+@pytest.mark.parametrize(
+    ("name", "handler", "message"),
+    [
+        ("run", in_parallel_without_ids, "run_id="),
+        ("run", over_its_limit, "request_limit"),
+        ("run", with_a_result_that_is_no_json, "JSON"),
+        ("run_in_thread", None, "Make the handler or the tool async"),
+    ],
+)
+def test_what_a_retry_cannot_cure_ends_the_task(
+    client: Client, name: str, handler: Any, message: str
+) -> None:
+    """Each later attempt would replay the same steps, and fail in the same way."""
+    handle = start(client, handler, name)
+
+    with pytest.raises(TaskFailed, match=message):
+        handle.result(60)
+    assert handle.get().attempt == 1
