@@ -148,6 +148,7 @@ def test_a_lost_reply_imports_once(proxy: LossyProxy, namespace: str) -> None:
         ("{", "Line 3"),
         (b"\xff", "Line 3"),
         ("[]", "JSON object"),
+        ({"content": "a"}, "as text"),
         ("{}", "content is empty"),
         ('{"content": "a", "tag": "b"}', "did you mean"),
         ('{"content": "a", "uses": -1}', "uses"),
@@ -178,3 +179,10 @@ def test_a_later_export_brings_its_corrections(tiers: Tiers) -> None:
 
     assert memory.import_(later) == {"imported": 2, "known": 1, "expired": 0}
     assert list(tiers.found("lives")) == ["lives in Oslo"]
+
+
+@pytest.mark.parametrize("lines", [Path("memory.jsonl"), "memory.jsonl", None], ids=range(3))
+def test_an_import_needs_lines(tiers: Tiers, lines: Any) -> None:
+    """The message says what to pass instead of a path."""
+    with pytest.raises(errors.InvalidInput, match="give an open file"):
+        tiers.memory.import_(lines)
