@@ -61,6 +61,7 @@ nav:
       - guides/ready-made-agents.md
   - Agents:
       - agents/steps.md
+      - agents/streaming.md
       - agents/messages.md
       - agents/fleet.md
       - agents/topologies.md

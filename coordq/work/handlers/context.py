@@ -115,6 +115,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._waits = None
         self._steps = None
         self._main_task = main_task or running_task()
+        self._output = None
         self._client: Any = None
         self._progress = _NO_PROGRESS
         self._tasks = ()

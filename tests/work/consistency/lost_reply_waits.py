@@ -13,6 +13,7 @@ from coordq.work.tasks.calls.approvals_and_signals import send_signal as signall
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
+from coordq.work.tasks.output import calls as output
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, step
 from tests.work.handlers.waits.wait_helpers import (
@@ -38,6 +39,34 @@ def save_checkpoint(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.task(held.id).version == version
 
     return checkpointing(held.key, b'{"page":3}'), check
+
+
+@case
+def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The chunk is there once, without a drop."""
+    shard.enqueue()
+    held = shard.claim_only()
+
+    def check(stored: Any) -> None:
+        reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
+        assert stored
+        assert shard.run(reading) == [("r", -1, [b'["s#1",0,7]'])]
+
+    return output.emit(held.key, 1, "s#1", 0, b"7"), check
+
+
+@case
+def read_output(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The reader is woken once."""
+    shard.enqueue()
+    held = shard.claim_only()
+
+    def check(pages: Any) -> None:
+        assert pages == [None]
+        shard.run(output.emit(held.key, 1, "", 0, b"7"))
+        assert shard.execute("LLEN", f"{shard.root}mailbox:box") == 1
+
+    return output.read_output("box", [output.OutputPosition(held.id, 0, "r", -1)]), check
 
 
 @case
