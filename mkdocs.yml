@@ -71,6 +71,8 @@ nav:
       - agents/memory.md
       - agents/mcp.md
       - agents/a2a.md
+      - agents/pydantic-ai.md
+      - agents/langgraph.md
   - Coordination:
       - coordination/consensus.md
       - coordination/consensus-stores.md

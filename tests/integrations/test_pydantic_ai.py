@@ -147,7 +147,7 @@ def test_text_is_emitted_once_and_a_handler_gets_the_events_too(client: Client) 
 
     answer, handle = replayed(client, lambda _: output(agent))
 
-    assert "".join(chunk.data for chunk in handle.stream()) == answer
+    assert "".join(item.chunk or "" for item in handle.stream()) == answer
     assert seen == ["part_start", "function_tool_call", "function_tool_result", "part_start"]
 
 

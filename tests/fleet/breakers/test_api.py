@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from coordq.work.handlers.call_site import find_call_site
 
 import coordq
 from coordq import Client

@@ -1,0 +1,88 @@
+"""The examples of the guides to Pydantic AI and LangGraph run as they are written."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+
+from coordq import Client
+from tests.fixtures.processes import NewThreadWorker, NewWorker
+from tests.pages import read_page
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
+
+KILLED_IN_THE_SECOND_CALL = """
+async def ask_model(prompt):
+    import os, pathlib
+    with open("calls", "a") as calls:
+        print(prompt.split()[0], file=calls)
+    if len(pathlib.Path("calls").read_text().split()) == 2:
+        os.kill(os.getpid(), 9)
+    return prompt
+"""
+ASKS_THE_SAME_AGAIN = """
+def confirm(state):
+    return {"text": state["text"] + " and " + interrupt("sure?")["by"] + interrupt("sure?")["by"]}
+
+builder.add_node(confirm).add_edge("publish", "confirm")
+"""
+
+
+def write_examples(page: str, folder: Path) -> None:
+    for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", read_page(page), re.DOTALL):
+        (folder / name).write_text(code)
+
+
+def approve(client: Client, task_id: str, by: str = "") -> object:
+    (request,) = wait_until(lambda: client.tasks.approvals(task_id), what="a request")
+    client.tasks.approve(task_id, request=request.id, by=by)
+    return request.proposal
+
+
+def test_the_guide_to_pydantic_ai(
+    url: str,
+    client: Client,
+    tmp_path: Path,
+    new_thread_worker: NewThreadWorker,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A tool is approved, also when its agent works for another one."""
+    pytest.importorskip("pydantic_ai")
+    monkeypatch.setenv("COORDQ_URL", url)
+    write_examples("agents/pydantic-ai", tmp_path)
+    new_thread_worker(targets=[str(tmp_path / "support.py"), str(tmp_path / "manager.py")])
+
+    runpy.run_path(str(tmp_path / "customer.py"))
+    managed = client.tasks.enqueue("manage", {"goal": "help"})
+    approve(client, wait_until(client.tasks.approvals, what="the child asks")[0].task_id)
+
+    assert "refunded" in managed.result(60)
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        "{'tool': 'refund', 'args': {'order': 0}}",
+        '{"refund":"refunded"}',
+    ]
+
+
+@pytest.mark.long
+def test_a_graph_continues_after_a_kill_and_after_each_approval(
+    client: Client, tmp_path: Path, new_worker: NewWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the interrupted node runs again, and no answer is used for a second question."""
+    pytest.importorskip("langgraph")
+    monkeypatch.chdir(tmp_path)
+    write_examples("agents/langgraph", tmp_path)
+    with (tmp_path / "article_graph.py").open("a") as graph:
+        graph.write(KILLED_IN_THE_SECOND_CALL + ASKS_THE_SAME_AGAIN)
+    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
+
+    handle = client.tasks.enqueue("write_article", {"topic": "bees"})
+    asked = [approve(client, handle.id, by) for by in ("ann", "b", "c")]
+
+    assert asked == [{"publish": "draft from outline of bees"}, "sure?", "sure?"]
+    assert handle.result(60) == "draft from outline of bees, approved by ann and bc"
+    assert (tmp_path / "calls").read_text().split() == ["outline", "draft", "draft"]
