@@ -32,12 +32,13 @@ def web(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[h
     for package in ("pydantic_ai", "fastapi", "uvicorn"):
         pytest.importorskip(package)
     monkeypatch.setenv("COORDQ_BLOB_URL", str(tmp_path / "blobs"))
+    monkeypatch.chdir(FOLDER)
     monkeypatch.delenv("RESEARCH_MODEL", raising=False)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, address = listener.fileno(), f"http://127.0.0.1:{listener.getsockname()[1]}"
         command = [sys.executable, "-m", "uvicorn", "research_web:app", "--fd", str(fd)]
         env = os.environ | {"COORDQ_URL": url}
-        server = subprocess.Popen(command, cwd=FOLDER, env=env, pass_fds=[fd])
+        server = subprocess.Popen(command, env=env, pass_fds=[fd])
     with server, httpx.Client(base_url=address, timeout=120, trust_env=False) as made:
         try:
             yield made

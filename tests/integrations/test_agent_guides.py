@@ -44,6 +44,7 @@ def approve(client: Client, task_id: str, by: str = "") -> object:
 
 
 def test_the_guide_to_pydantic_ai(
+    *,
     url: str,
     client: Client,
     tmp_path: Path,

@@ -76,8 +76,12 @@ def model(*calls: tuple[str, int], call_id: str = "") -> FunctionModel:
     return FunctionModel(stream_function=stream)
 
 
-def new_agent(*calls: tuple[str, int], name: str = "writer", **options: Any) -> Agent[Any, str]:
-    agent = Agent(model(*calls), name=name, capabilities=[CoordqDurability(**options)])
+def new_agent(
+    *calls: tuple[str, int], name: str = "writer", call_id: str = "", **options: Any
+) -> Agent[Any, str]:
+    agent = Agent(
+        model(*calls, call_id=call_id), name=name, capabilities=[CoordqDurability(**options)]
+    )
 
     @agent.tool_plain
     async def search(n: int) -> str:
@@ -242,6 +246,34 @@ def test_the_answer_of_a_fallback_stays_when_the_first_model_is_back(client: Cli
     answer, _ = replayed(client, lambda _: output(agent))
 
     assert (answer, paid) == ("hello (2)", ["first model", "model"])
+
+
+@pytest.mark.parametrize("method", ["run_stream", "run_stream_events", "iter"])
+def test_the_other_ways_to_run_an_agent_are_replayed_too(client: Client, method: str) -> None:
+    """They call the model from other asyncio tasks than `run` does."""
+    agent = new_agent(("delete", 1))
+
+    async def handler(_ctx: Context) -> None:
+        for _ in range(2):
+            async with getattr(agent, method)("hello") as running:
+                async for _ in running.stream_text() if method == "run_stream" else running:
+                    pass
+
+    handle = start(client, handler)
+    for _ in range(2):
+        client.tasks.approve(handle.id, request=next_request(client, handle.id).id)
+
+    handle.result(60)
+    assert (paid, handle.get().attempt) == (["model", "delete 1", "model"] * 2, 1)
+
+
+def test_calls_with_the_same_id_keep_their_own_results(client: Client) -> None:
+    """Some providers give all calls one id."""
+    agent = new_agent(("search", 1), ("search", 2), call_id="same")
+
+    answer, _ = replayed(client, lambda _: output(agent))
+
+    assert answer == "found 1 found 2 (4)"
 
 
 async def in_parallel_without_ids(_ctx: Context) -> Any:
