@@ -102,9 +102,9 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
             number = waits.count(f"agent {name}", "step", name, inside=step)
         except InvalidInput as error:
             raise InvalidInput(
-                f"The agent {self.name!r} runs in parallel or around a checkpoint, so a later "
-                "attempt could mix up the results. Give each run an id that is the same in every "
-                'attempt, such as agent.run(prompt, run_id=f"summary {url}").',
+                f"The agent {self.name!r} runs in several asyncio tasks, or around a checkpoint, "
+                "so a later attempt could mix up its runs. Give each an id that is the same in "
+                'every attempt, such as agent.run(prompt, run_id=f"summary {url}").',
                 code=error.code,
             ) from None
         return f"{ctx.idempotency_key}/{name}" + (f"#{number}" if number > 1 else "")

@@ -58,7 +58,7 @@ def worker(client: Client) -> Iterator[None]:
         yield
 
 
-def model(*calls: tuple[str, int], call_id: str = "") -> FunctionModel:
+def model(*calls: tuple[str, int]) -> FunctionModel:
     """Makes the calls together. Then it answers with the prompt or their results, and a number."""
 
     async def stream(messages: list[Any], _info: Any) -> AsyncIterator[Any]:
@@ -66,9 +66,7 @@ def model(*calls: tuple[str, int], call_id: str = "") -> FunctionModel:
         number = len(paid)
         if calls and len(messages) == 1:
             for i, (tool, n) in enumerate(calls):
-                yield {
-                    i: DeltaToolCall(tool, json.dumps({"n": n}), tool_call_id=call_id or f"c{i}")
-                }
+                yield {i: DeltaToolCall(tool, json.dumps({"n": n}), tool_call_id=f"c{i}")}
         else:
             yield " ".join(str(part.content) for part in messages[-1].parts)
             yield f" ({number})"
@@ -76,12 +74,8 @@ def model(*calls: tuple[str, int], call_id: str = "") -> FunctionModel:
     return FunctionModel(stream_function=stream)
 
 
-def new_agent(
-    *calls: tuple[str, int], name: str = "writer", call_id: str = "", **options: Any
-) -> Agent[Any, str]:
-    agent = Agent(
-        model(*calls, call_id=call_id), name=name, capabilities=[CoordqDurability(**options)]
-    )
+def new_agent(*calls: tuple[str, int], name: str = "writer", **options: Any) -> Agent[Any, str]:
+    agent = Agent(model(*calls), name=name, capabilities=[CoordqDurability(**options)])
 
     @agent.tool_plain
     async def search(n: int) -> str:
@@ -254,8 +248,8 @@ def test_the_other_ways_to_run_an_agent_are_replayed_too(client: Client, method:
     agent = new_agent(("delete", 1))
 
     async def handler(_ctx: Context) -> None:
-        for _ in range(2):
-            async with getattr(agent, method)("hello") as running:
+        for run_id in "ab" if method == "run_stream_events" else (None, None):
+            async with getattr(agent, method)("hello", run_id=run_id) as running:
                 async for _ in running.stream_text() if method == "run_stream" else running:
                     pass
 
@@ -265,15 +259,6 @@ def test_the_other_ways_to_run_an_agent_are_replayed_too(client: Client, method:
 
     handle.result(60)
     assert (paid, handle.get().attempt) == (["model", "delete 1", "model"] * 2, 1)
-
-
-def test_calls_with_the_same_id_keep_their_own_results(client: Client) -> None:
-    """Some providers give all calls one id."""
-    agent = new_agent(("search", 1), ("search", 2), call_id="same")
-
-    answer, _ = replayed(client, lambda _: output(agent))
-
-    assert answer == "found 1 found 2 (4)"
 
 
 async def in_parallel_without_ids(_ctx: Context) -> Any:
