@@ -111,7 +111,7 @@ def replayed(client: Client, handler: Callable[[Any], Awaitable[Any]]) -> tuple[
 
 
 async def output(agent: Agent[Any, str], prompt: str = "hello", **options: Any) -> str:
-    return (await agent.run(prompt, **options)).output
+    return str((await agent.run(prompt, **options)).output)
 
 
 def next_request(client: Client, task_id: str) -> coordq.ApprovalRequest:
@@ -272,7 +272,11 @@ async def over_its_limit(_ctx: Context) -> str:
 
 async def with_a_result_that_is_no_json(_ctx: Context) -> str:
     agent = new_agent(("opaque", 1))
-    agent.tool_plain(name="opaque")(lambda n: [n, object()])
+
+    @agent.tool_plain
+    def opaque(n: int) -> Any:
+        return [n, object()]
+
     return await output(agent)
 
 

@@ -82,7 +82,7 @@ class TestCoordq(DurableEngineSuite):
         await super().test_concurrent_units_keep_their_results(engine)
 
     @pytest.fixture
-    def engine(self, client: coordq.Client, redis_url: str) -> Iterator[RequeuingEngine]:  # type: ignore[override]
+    def engine(self, client: coordq.Client, redis_url: str) -> Iterator[RequeuingEngine]:
         with redis.Redis.from_url(redis_url) as server:
             engine = RequeuingEngine(client, server)
             with InProcessWorker(client, engine.tasks):
