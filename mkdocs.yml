@@ -57,10 +57,12 @@ nav:
   - Guides:
       - guides/tasks.md
       - guides/flows.md
+      - guides/large-values.md
       - guides/testing.md
       - guides/ready-made-agents.md
   - Agents:
       - agents/steps.md
+      - agents/budgets.md
       - agents/streaming.md
       - agents/messages.md
       - agents/fleet.md

@@ -97,11 +97,12 @@ if TYPE_CHECKING:
     from coordq.work.handlers.injection import INJECTED as INJECTED
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import Middleware as Middleware
+    from coordq.work.handlers.wait_state import Approval as Approval
     from coordq.work.tasks._sync.api import TaskHandle as TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle as AsyncTaskHandle
     from coordq.work.tasks.backoff import Backoff as Backoff
-    from coordq.work.tasks.calls.approvals_and_signals import Approval as Approval
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest as ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget as Budget
     from coordq.work.tasks.calls.steps import StepRecord as StepRecord
     from coordq.work.tasks.control_exceptions import RateLimited as RateLimited
     from coordq.work.tasks.control_exceptions import Reject as Reject
@@ -119,7 +120,7 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
-    "Approval": "coordq.work.tasks.calls.approvals_and_signals",
+    "Approval": "coordq.work.handlers.wait_state",
     "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",
@@ -135,6 +136,7 @@ _MODULE_OF = {
     "AsyncTaskHandle": "coordq.work.tasks.api",
     "Backoff": "coordq.work.tasks.backoff",
     "Batch": "coordq.work.handlers.batch",
+    "Budget": "coordq.work.tasks.calls.budgets",
     "CausalContext": "coordq.fleet.bus.causal.clock",
     "CausalRelation": "coordq.fleet.bus.causal.clock",
     "Certificate": "coordq.coordination.verdicts.protocol.certificate",
@@ -167,6 +169,7 @@ _MODULE_OF = {
     "Message": "coordq.fleet.bus.model",
     "MetricsCollector": "coordq.interfaces.metrics.collector",
     "Middleware": "coordq.work.handlers.middleware",
+    "OutputItem": "coordq.work.tasks.output.model",
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",
     "PlanConflict": "coordq.coordination.plans.model",
@@ -193,7 +196,6 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "Step": "coordq.work.flows.step",
-    "OutputItem": "coordq.work.tasks.output.model",
     "StepRecord": "coordq.work.tasks.calls.steps",
     "Subscription": "coordq.fleet.bus.subscriptions.sync_subscription",
     "Suspended": "coordq.work.tasks.control_exceptions",

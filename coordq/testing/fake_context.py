@@ -13,8 +13,7 @@ from coordq.errors import CoordqError, Refused
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.wait_state import SavedState
-from coordq.work.tasks.calls.approvals_and_signals import Approval
+from coordq.work.handlers.wait_state import Approval, SavedState
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.control_exceptions import Suspended
@@ -152,6 +151,12 @@ class _Recorder:
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         self.steps.append((step.key, read_json(step.body)))
+
+    async def book_spending(self, claim: Any, /) -> None:
+        """Do nothing: the context keeps the sum itself."""
+
+    async def check_budget(self, claim: Any, what: str, /) -> None:
+        """Do nothing: it has no budget."""
 
     async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
         if chunk:

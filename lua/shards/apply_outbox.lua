@@ -74,7 +74,7 @@ end
 
 -- What a task of another shard needs or has spawned: see lib/retention and lib/spawn
 
-function handlers.keep(id, holder) get_retention().need({ id = holder, flags = 'd' }, id, false) end
+function handlers.keep(id, holder, score) get_retention().need({ id = holder, flags = 'd' }, id, false, score == '2') end
 
 function handlers.forget(holder)
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)

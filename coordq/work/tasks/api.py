@@ -22,7 +22,8 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
-from coordq.work.tasks import arguments, operations
+from coordq.work.tasks import arguments, budgets, operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -32,6 +33,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from coordq.client import AsyncClient
     from coordq.work.claims.api import AsyncClaimedTask
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.calls.steps import StepRecord
     from coordq.work.tasks.output.model import OutputItem
     from coordq.work.tasks.output.streams import AsyncOutputStreams
@@ -148,6 +151,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         return results
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if len(request.args) > PAYLOAD_MAX:
+            request = await blobs.store_args(self._engine, request)
         result = await self._batcher.get().add(request)
         if result.no_room:
             result = await self._enqueue_when_room(request)
@@ -178,6 +183,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 results = await self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
+                for at, request in enumerate(requests):
+                    if len(request.args) > PAYLOAD_MAX:
+                        requests[at] = await blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 replies = await self._engine.run_many(batch_calls(requests, batches))
                 results = await self._collect_results(requests, batches, replies)
@@ -240,7 +248,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 enqueued = await self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return result_of(await wait(limit))
+                return await blobs.load_value(self._engine, result_of(await wait(limit)))
         return await self.result(enqueued.id, timeout=limit)
 
     async def result(self, task_id: str, *, timeout: float | None = None) -> Any:
@@ -254,7 +262,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return await getattr(self._client, reader).get(task_id)
-        return result
+        return await blobs.load_value(self._engine, result)
 
     async def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
@@ -262,9 +270,16 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     # -- inspect -------------------------------------------------------------------------------
 
-    async def get(self, task_id: str) -> Task:
-        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (await self._engine.run(get_task(task_id))).task
+    async def get(self, task_id: str, *, load_blobs: bool = True) -> Task:
+        """Returns a task as it is now.
+
+        load_blobs: False leaves arguments and results over 1 MiB as references to the blob store.
+
+        Raises TaskNotFound, UnrecognizedData; for large values BlobStoreUnavailable,
+        InvalidSetting (no-blob-store) and CoordqError (blob-lost).
+        """
+        task = (await self._engine.run(get_task(task_id))).task
+        return await blobs.load_task(self._engine, task) if load_blobs else task
 
     async def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -288,21 +303,27 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Returns up to `limit` tasks, optionally of one state, queue or name.
 
         They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
-        have ended recently.
+        have ended recently. Values in the blob store are not loaded.
         """
         wanted = arguments.state(state)
         return await operations.list_tasks(
             self._engine, state=wanted, queue=queue, name=name, limit=limit
         )
 
-    async def steps(self, task_id: str) -> builtins.list[StepRecord]:
-        """Returns the steps that a task has completed, in that order. Raises TaskNotFound."""
+    async def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
+        """Returns the steps that a task has completed, in that order. See `get` for the rest."""
         stored = await operations.get_steps(self._engine, queries.check_task_id(task_id))
-        return [one.record(one.body) for one in stored]
+        if not load_blobs:
+            return [one.record(one.body) for one in stored]
+        return [one.record(await blobs.load(self._engine, one.body)) for one in stored]
 
     async def children(self, task_id: str) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         return await operations.get_children(self._engine, queries.check_task_id(task_id))
+
+    async def budgets(self, task_id: str) -> builtins.list[Budget]:
+        """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
+        return await budgets.get_budgets(self._engine, await self.get(task_id))
 
     async def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -313,7 +334,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
-        return (await self.get(task_id)).progress
+        return (await self.get(task_id, load_blobs=False)).progress
 
     def follow(self, task_id: str, *, timeout: float | None = None) -> AsyncIterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.
@@ -378,12 +399,17 @@ class AsyncTasksAPI(AsyncAPIBase):
                 await flush_outboxes(self._engine, shard_of(task_id))
         return cancellation
 
-    async def retry(self, task_id: str) -> Task:
+    async def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
 
         A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+
+        budget: a new cap for the task's budget, in any state of the task. Descendants that a budget
+            has stopped are retried too. Raises InvalidOption if the task has no budget of its own.
         """
         queries.check_task_id(task_id)
+        if budget is not None:
+            await budgets.set_budget(self._engine, await self.get(task_id), budget)
         (answer,) = await requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
@@ -396,7 +422,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                     flow=flow.name,
                 )
             raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
-        if answer != "ok":
+        if answer != "ok" and budget is None:
             raise Conflict(
                 f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
                 "retried.",

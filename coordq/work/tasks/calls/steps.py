@@ -11,6 +11,7 @@ from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call
 from coordq.errors import PayloadTooLarge, UnrecognizedData
+from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.model import task_not_found
 
 STEPS_MAX: Final = 10_000
@@ -53,11 +54,14 @@ class StoredStep(NamedTuple):
 
     def record(self, body: bytes) -> StepRecord:
         """What users see of it. body: its result as JSON."""
-        return StepRecord(*self[:5], read_json(body))
+        return StepRecord(*self[:5], read_value(body))
 
 
-def store_step(claim_key: str, step: StoredStep) -> Call[bool]:
-    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge."""
+def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
+    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge.
+
+    total: what the run has spent so far, to be booked first.
+    """
 
     def read(reply: Any) -> bool:
         if reply < 0:
@@ -68,7 +72,7 @@ def store_step(claim_key: str, step: StoredStep) -> Call[bool]:
         return bool(reply)
 
     text = json.dumps(step[:-1]).encode() + b"\n" + step.body
-    args = claim_key, json.dumps(step.id), text, STEPS_MAX
+    args = claim_key, json.dumps(step.id), text, STEPS_MAX, "" if total is None else total
     return Call("tasks/store_step", shard_of(claim_key), args, read)
 
 

@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
 from coordq.errors import (
+    BlobStoreUnavailable,
+    BudgetExceeded,
     CoordqError,
     InvalidOption,
-    PayloadTooLarge,
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
@@ -33,17 +35,17 @@ from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
-from coordq.work.tasks.calls.steps import StoredStep, store_step
+from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.options import to_seconds
-from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.execution import SUSPENDED
-from coordq.work.worker.executor.input_loader import read_records
+from coordq.work.worker.executor.spending import SpendingRecorder
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
@@ -77,6 +79,8 @@ class ContextBackend:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._pid = os.getpid()
+        self.spending = SpendingRecorder(lambda: self._engine)
+        self.book_spending, self.check_budget = self.spending.try_to_book, self.spending.check
 
     @cached_property
     def _engine(self) -> AsyncEngine:
@@ -92,37 +96,46 @@ class ContextBackend:
         if not await self._engine.run(call):
             await self._lost(claim)
 
+    async def store_blob(self, claim: Any, body: bytes, /) -> bytes:
+        """Return what Redis holds for a value of the claim's task: a reference, if it is large."""
+        return await blobs.store(self._engine, claim.id, body, f"The result of task {claim.name!r}")
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """Return the value for what `store_blob` has returned."""
+        return await blobs.load(self._engine, text)
+
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
         """The steps that earlier runs have stored."""
         return await operations.get_steps(self._engine, claim.id)
 
     async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
         """The result of a stored step, as JSON."""
-        return step.body
+        return await self.load_blob(step.body)
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
-        """Store a step, after an outage of Redis if need be. If the claim is lost, stop the run."""
-        if len(step.body) > PAYLOAD_MAX:
-            raise PayloadTooLarge(
-                f"Step {step.key!r} returned {len(step.body):,} bytes of JSON; {PAYLOAD_MAX:,} are "
-                "allowed. Store the data elsewhere and return where it is.",
-                size=len(step.body),
-            )
-        await self._write(claim, store_step(claim.key, step))
-
-    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
-        """Store a chunk of output, in the same way as a step."""
-        from coordq.work.tasks.output.calls import emit
-
-        await self._write(claim, emit(claim.key, serial, step, index, chunk))
-
-    async def _write(self, claim: Any, call: Call[bool]) -> None:
+        """Store a step, after an outage if need be. If the claim is lost, stop the run."""
         while True:
             try:
-                if await self._engine.run(call):
+                what = f"The result of step {step.key!r}"
+                step = step._replace(
+                    body=await blobs.store(self._engine, claim.id, step.body, what)
+                )
+                if await self.spending.book(claim, step):
                     return
                 await self._lost(claim)
-            except RedisUnreachable:  # giving up would mean to pay for the step again
+            except (RedisUnreachable, BlobStoreUnavailable):  # or the step would be paid again
+                await asyncio.sleep(OUTAGE_PAUSE_S)
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk, after an outage if need be. If the claim is lost, stop the run."""
+        from coordq.work.tasks.output.calls import emit
+
+        while True:
+            try:
+                if await self._engine.run(emit(claim.key, serial, step, index, chunk)):
+                    return
+                await self._lost(claim)
+            except RedisUnreachable:  # or the step that emits would fail
                 await asyncio.sleep(OUTAGE_PAUSE_S)
 
     def cancel_branches(self, claim: Any, /) -> None:
@@ -131,6 +144,13 @@ class ContextBackend:
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
+        try:
+            await self.check_budget(claim, f"Task {child.key!r}")
+        except BudgetExceeded:
+            shard = shard_of(claim.id)
+            spawned = keys.spawned(keys.root(self._engine.namespace, shard), claim.id)
+            if not await self._engine.execute(shard, "HEXISTS", spawned, f"k:{child.key}"):
+                raise
         if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
@@ -148,7 +168,7 @@ class ContextBackend:
         if claim.spec.flow and not child.detached:
             from coordq.work.worker.executor.flow_calls import add_step
 
-            call = add_step(claim, child, task_id)
+            call = await add_step(self._engine, claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
@@ -164,23 +184,31 @@ class ContextBackend:
                     "key. Call ctx.wait_for first, and then spawn.",
                     option="unique",
                 )
-            order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+            template = order.template.for_child_of(claim.id, claim.spec)
+            order = order._replace(id=task_id, template=template)
+            order = await blobs.store_args(self._engine, order)
             call = add_waiting_task(order, child, delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options, near=claim.id)
         task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(id=task_id, template=order.template.for_child_of(claim.id))
+        order = order._replace(
+            id=task_id, template=order.template.for_child_of(claim.id, claim.spec)
+        )
+        order = await blobs.store_args(self._engine, order)
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
-            await self._flush_outbox(claim, [task_id])
+            await self._flush_outbox(claim.id, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
         receipt = await operations.enqueue(self._engine, order, make_call)
+        if shard_of(task_id) != shard_of(claim.id):
+            # its budgets must learn that it needs them before this task can release them
+            await self._flush_outbox(task_id, order.template.spec.inherited_budgets)
         return receipt.id
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
@@ -189,12 +217,12 @@ class ContextBackend:
         for page in chunks(ids):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
-        await self._flush_outbox(claim, ids)
+        await self._flush_outbox(claim.id, ids)
 
-    async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
-        """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
-        for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
-            await flush_outbox(self._engine, shard_of(claim.id), shard)
+    async def _flush_outbox(self, sender: str, ids: Sequence[str]) -> None:
+        """Pass on the outbox from the shard of one task to those of others now."""
+        for shard in set(map(shard_of, ids)) - {shard_of(sender)}:
+            await flush_outbox(self._engine, shard_of(sender), shard)
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
@@ -202,6 +230,7 @@ class ContextBackend:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
 
+        steps = await blobs.store_flow_args(self._engine, steps)
         try:
             for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
@@ -215,7 +244,7 @@ class ContextBackend:
         try:
             wanted = next(plan)
             while True:
-                wanted = plan.send(await read_records(self._engine, wanted))
+                wanted = plan.send(await blobs.read_with_results(self._engine, wanted))
         except StopIteration as end:
             found: dict[str, ParentOutcome] = end.value
         return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}

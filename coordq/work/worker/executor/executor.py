@@ -27,7 +27,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments, Refused
+from coordq.errors import CoordqError, InvalidArguments, Refused
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -191,6 +191,8 @@ class Executor:
             await self._middleware.notify(hooks, "before_worker_shutdown")
         await self._batcher.close()
         await self._middleware.close()
+        if self._context_backend:
+            await self._context_backend.spending.close(self.grace_s)
         self._threads.close()
 
     def _all_hooks(self) -> list[Hooks]:
@@ -246,15 +248,21 @@ class Executor:
                 pass
         if run.ctx is None or run.ctx.spent is None or outcome is None:
             return outcome
+        await self._book_budgets(claim)
         return replace(outcome, units=run.ctx.spent)
 
-    async def refuse(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
-        """The outcome of a claim whose arguments cannot be loaded, without a run."""
+    async def _book_budgets(self, claim: Claim) -> None:
+        """Book a run's spending before those who wait for it go on. Limits get the outcome."""
+        if self._context_backend and claim.spec.budget_owners(claim.id):
+            await self._context_backend.book_spending(claim)
+
+    async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
+        """The outcome of a claim whose arguments cannot be loaded, or result cannot be stored."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._call_end_hooks(run, outcomes.invalid_arguments(claim, error), error)
+        return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
 
     def _mode_of(self, name: str) -> _ExecutionMode | None:
         handler = self.handlers.get(name)
@@ -317,7 +325,7 @@ class Executor:
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
         """Run a handler whose result counts only when a second agent agrees."""
-        body = result_validation.saved_result(run.claim)
+        body = saved = result_validation.saved_result(run.claim)
         if body is None:
             outcome = await self._run_with_middleware(run, arguments)
             if outcome is None or outcome.kind != "succeeded":
@@ -328,6 +336,12 @@ class Executor:
         spent = None if run.ctx is None else run.ctx.spent
         ctx = self._context(run, awaited=True)
         ctx.spent = spent
+        backend = self._context_backend
+        if saved is None:
+            stored = await backend.store_blob(run.claim, body) if backend else body
+            await ctx.checkpoint({result_validation.MARK: stored.decode()})
+        elif backend:
+            body = await backend.load_blob(saved)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
@@ -351,14 +365,16 @@ class Executor:
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
         body = run.handler.dump_result(value)
-        if len(body) > self._result_max:
-            raise outcomes.too_large(run.claim.name, len(body), self._result_max)
+        most = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
+        if len(body) > most:
+            raise outcomes.too_large(run.handler, len(body), most)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     def _context(
         self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
     ) -> Context:
         claim, handler = run.claim, run.handler
+        backend = None if handler.handles_messages else self._context_backend
         ctx = run.ctx = Context(
             claim,
             agent=handler.agent.name,
@@ -366,7 +382,8 @@ class Executor:
             reporter=reporter or (_NO_REPORTER if handler.handles_messages else self.reporter),
             client_provider=self._provider,
             deadline=run.deadline(),
-            backend=None if handler.batch or handler.handles_messages else self._context_backend,
+            backend=None if handler.batch else backend,
+            on_spend=backend.spending.report if backend else None,
             unavailable_reason=_BATCHED if handler.batch else "",
             asynchronous=handler.is_async or awaited,
             main_task=run.task,
@@ -378,7 +395,7 @@ class Executor:
         """Run the handler in a process of its own, which applies dependencies and middleware."""
         source = run.handler.source
         targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
-        return await run_isolated(
+        outcome = await run_isolated(
             run.claim,
             replace(self._isolation, targets=targets),
             reporter=self.reporter,
@@ -386,6 +403,9 @@ class Executor:
             result_max=self._result_max,
             on_outcome=run.mark_ended,
         )
+        if outcome is not None and outcome.units is not None:
+            ctx.spend(outcome.units)  # in case the process could not reach Redis
+        return outcome
 
     # Outcomes
 

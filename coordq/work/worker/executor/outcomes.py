@@ -30,6 +30,7 @@ from coordq.errors import CoordqError, InvalidArguments, InvalidInput, PayloadTo
 from coordq.work.handlers.middleware import AttemptError
 from coordq.work.handlers.wait_state import REPLAYED
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
@@ -49,9 +50,12 @@ if TYPE_CHECKING:
 Chance = Callable[[], float]
 FINAL_CODES: Final = (
     "ambiguous-key",
+    "blob-lost",
     "blocking-wait",
+    "budget-exceeded",
     "hop-limit-exceeded",
     "inside-step",
+    "no-blob-store",
     "no-durable-context",
     "question-cycle",
     "result-not-json",
@@ -172,11 +176,13 @@ def _final_reason(error: BaseException) -> str:
     return error.code if is_final or is_error(error, *FINAL_CODES) else ""
 
 
-def too_large(task: str, size: int, most: int) -> PayloadTooLarge:
+def too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
     """The error for a result of `size` bytes where `most` are allowed."""
+    advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
+    if handler.handles_messages or most == VALUE_MAX:
+        advice = "Store the data elsewhere and return where it is"
     return PayloadTooLarge(
-        f"task {task!r} returned {size:,} bytes of JSON; {most:,} are allowed. Store the data"
-        " elsewhere and return where it is.",
+        f"task {handler.name!r} returned {size:,} bytes of JSON; {most:,} are allowed. {advice}.",
         code="result-too-large",
         size=size,
     )
