@@ -101,6 +101,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         unavailable_reason: str = "",
         asynchronous: bool = True,
         max_attempts: int = 0,
+        main_task: object = None,
         on_spend: Callable[[Any, float], None] | None = None,
     ) -> None:
         self.agent = agent
@@ -118,8 +119,8 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._unavailable = unavailable_reason
         self._waits = None
         self._steps = None
+        self._main_task = main_task or running_task()
         self._output = None
-        self._main_task = running_task()
         self._client: Any = None
         self._progress = _NO_PROGRESS
         self._tasks = ()
