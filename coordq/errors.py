@@ -109,10 +109,6 @@ class RedisUnreachable(CoordqError, ConnectionError):
     exit_code = 4
 
 
-class VoterFailed(CoordqError):
-    """An etcd member of `coordq consensus dev` did not start, or has ended. Facts: path."""
-
-
 class GossipUnreachable(CoordqError, ConnectionError):
     """No gossip member answers. Check the seeds, the key and the namespace."""
 
@@ -302,6 +298,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A Lua script was called wrongly, or failed. This is a bug: please report it."
         ),
         "script-missing": "A Lua script is missing from the installation. Reinstall coordq.",
+        "voter-failed": "An etcd member of `coordq consensus dev` did not start, or has ended.",
     },
     InvalidInput: {
         "ambiguous-key": (

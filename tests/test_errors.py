@@ -141,7 +141,7 @@ EXPECTED = {
     "unrecognized-data": ("UnrecognizedData", 1),
     "unsafe-server": ("UnsafeServer", 5),
     "unsatisfiable-requirements": ("InvalidInput", 2),
-    "voter-failed": ("VoterFailed", 1),
+    "voter-failed": ("CoordqError", 1),
     "wait-expired": ("WaitExpired", 1),
     "wait-timeout": ("WaitTimeout", 1),
     "worker-not-found": ("NotFound", 3),

@@ -196,7 +196,7 @@ async def charge() -> None:
 @shop.task
 async def order(ctx: Context) -> Any:
     await ctx.spawn(charge)
-    return await ctx.wait_approval("ship")
+    return (await ctx.wait_approval("ship")).value
 
 
 def test_why_names_the_task_for_which_a_record_is_kept(shell: Shell, client: Client) -> None:

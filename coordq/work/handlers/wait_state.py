@@ -127,7 +127,7 @@ class Waits:
         self.state: Any = state
         self._state_digest = "" if state is None else digest(state)
 
-    def next_message(self, topic: str, content: object, step: StepCall | None) -> str:
+    def next_message(self, topic: str, content: object, step: StepCall | None = None) -> str:
         """A hash of a message and of those before it to that topic.
 
         A handler that reads its checkpoint may skip messages, so only those since then count. It

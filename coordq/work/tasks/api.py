@@ -323,7 +323,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def budgets(self, task_id: str) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
-        return await budgets.get_budgets(self._engine, await self.get(task_id))
+        return await budgets.get_budgets(self._engine, await self.get(task_id, load_blobs=False))
 
     async def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -409,7 +409,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         queries.check_task_id(task_id)
         if budget is not None:
-            await budgets.set_budget(self._engine, await self.get(task_id), budget)
+            await budgets.set_budget(
+                self._engine, await self.get(task_id, load_blobs=False), budget
+            )
         (answer,) = await requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):

@@ -81,7 +81,7 @@ def test_the_checkpoint_and_results_of_waits_are_separate() -> None:
 
     memory = read_saved_state(fields)
 
-    assert memory == SavedState(None, {"go": came}, [])
+    assert memory == SavedState(None, {"go": came}, [], emitters=[])
     assert SavedState(**json.loads(json.dumps(memory.to_json()))) == memory
 
 

@@ -323,7 +323,7 @@ class TasksAPI(APIBase):
 
     def budgets(self, task_id: str) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
-        return budgets.get_budgets(self._engine, self.get(task_id))
+        return budgets.get_budgets(self._engine, self.get(task_id, load_blobs=False))
 
     def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -409,7 +409,7 @@ class TasksAPI(APIBase):
         """
         queries.check_task_id(task_id)
         if budget is not None:
-            budgets.set_budget(self._engine, self.get(task_id), budget)
+            budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
         (answer,) = requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):

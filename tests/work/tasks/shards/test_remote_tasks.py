@@ -102,7 +102,7 @@ def test_a_task_depends_on_several_shards(
 
 
 def test_a_child_on_another_shard_is_made_once(shards: ShardedNamespace) -> None:
-    """Although it has ended and was purged. Nothing is left when the parent has succeeded."""
+    """Although it has ended and was purged. Then only the parent's list of it is left."""
     (parent,) = start(shards, 1)
     create(shards, parent, child := announce(shards, parent))
     shards.finish(*shards.claim_all(), "failed")
@@ -113,7 +113,7 @@ def test_a_child_on_another_shard_is_made_once(shards: ShardedNamespace) -> None
     assert shards.state(child) == "failed"
     shards.finish(parent)
     shards.deliver()
-    assert shards.keys("need", "spawned", f"t:{child}") == []
+    assert shards.keys("need", "spawned", f"t:{child}") == [f"spawned:{parent.id}"]
 
 
 def test_a_child_on_another_shard_is_cancelled_with_its_parent(shards: ShardedNamespace) -> None:

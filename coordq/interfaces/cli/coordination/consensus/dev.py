@@ -16,7 +16,7 @@ from typing import Final
 import click
 
 from coordq.base import clock
-from coordq.errors import InvalidOption, VoterFailed
+from coordq.errors import CoordqError, InvalidOption
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_text
@@ -60,7 +60,7 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
             ports = _reserve_ports(directory, port)
             members = _start_members(program, directory, ports, running)
         except OSError as error:
-            raise VoterFailed(
+            raise _voter_failed(
                 f"etcd cannot start in {directory}: {error}. Is it running already?",
                 path=str(directory),
             ) from error
@@ -82,7 +82,7 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
 def _find_etcd() -> str:
     program = shutil.which("etcd") or shutil.which("etcd", path=Path(sys.executable).parent)
     if program is None:
-        raise VoterFailed(
+        raise _voter_failed(
             "There is no etcd on PATH. Install it with `apt install etcd-server` or `brew install "
             "etcd`, or from https://etcd.io/docs/latest/install/. On one machine you may not need "
             "it: without COORDQ_CONSENSUS, `client.consensus` uses the namespace's Redis."
@@ -96,7 +96,9 @@ def _reserve_ports(directory: Path, first: int | None) -> list[int]:
     if file.exists():
         ports = [int(word) for word in file.read_bytes().split() if word.isdigit()]
         if len(ports) != PORTS:
-            raise VoterFailed(f"{file} does not hold six ports. Delete its folder.", path=str(file))
+            raise _voter_failed(
+                f"{file} does not hold six ports. Delete its folder.", path=str(file)
+            )
         if first and first != ports[0]:
             raise InvalidOption(
                 f"The members in {directory} begin at port {ports[0]}. Leave out --port, or give "
@@ -139,7 +141,7 @@ def _start_members(program: str, directory: Path, ports: list[int], running: Exi
 
 
 def _wait_until_ready(url: str, members: Members) -> None:
-    """Returns when a majority of the members answers. Raises VoterFailed."""
+    """Returns when a majority of the members answers. Raises CoordqError."""
     from coordq.coordination.consensus._sync.api import connect_consensus
 
     deadline = clock.monotonic() + START_TIMEOUT_S
@@ -147,17 +149,17 @@ def _wait_until_ready(url: str, members: Members) -> None:
         while not store.status().has_majority:
             _report_ended(members)
             if clock.monotonic() > deadline:
-                raise VoterFailed(f"etcd is not ready in time. Read {min(members)}.")
+                raise _voter_failed(f"etcd is not ready in time. Read {min(members)}.")
             time.sleep(_CHECK_EVERY_S)
 
 
 def _report_ended(members: Members) -> None:
-    """Reports and forgets each member that has ended. Raises VoterFailed for the last."""
+    """Reports and forgets each member that has ended. Raises CoordqError for the last."""
     for log in [log for log, member in members.items() if member.poll() is not None]:
         del members[log]
         message = f"etcd's {log.stem} has ended. Read {log}."
         if not members:
-            raise VoterFailed(message, path=str(log))
+            raise _voter_failed(message, path=str(log))
         print_text(message, err=True)
 
 
@@ -170,3 +172,7 @@ def _until_signal() -> Iterator[None]:
                 before = signal.signal(number, signal.default_int_handler)
                 handlers.callback(signal.signal, number, before)
         yield
+
+
+def _voter_failed(message: str, **facts: str) -> CoordqError:
+    return CoordqError(message, code="voter-failed", **facts)
