@@ -125,7 +125,7 @@ def test_a_task_has_the_options_of_its_job(queue: Queue, client: coordq.Client, 
     assert first.spec.backoff == coordq.Backoff.steps([20, 30])
     assert 400_000 < first.spec.expires_ms <= 500_000
     assert (second.spec.timeout_ms, second.max_attempts, second.spec.expires_ms) == (0, 1, 0)
-    assert second.spec.result_ttl > 365 * 86400
+    assert (second.spec.result_ttl or 0) > 365 * 86400
     assert (third.state, third.spec.expires_ms) == ("scheduled", 30_000)
     assert third.due_in_ms == pytest.approx(86_400_000, abs=100_000)
     assert queue.scheduled_job_registry.get_job_ids() == []
