@@ -56,6 +56,7 @@ FINAL_CODES: Final = (
     "hop-limit-exceeded",
     "inside-step",
     "no-blob-store",
+    "no-durable-context",
     "question-cycle",
     "result-not-json",
     "spawn-key-reused",
@@ -170,7 +171,7 @@ def _final_reason(error: BaseException) -> str:
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
     if not isinstance(error, CoordqError):
-        return ""
+        return "exception" if hasattr(error, REPLAYED) else ""
     is_final = isinstance(error, PayloadTooLarge) or hasattr(error, REPLAYED)
     return error.code if is_final or is_error(error, *FINAL_CODES) else ""
 
