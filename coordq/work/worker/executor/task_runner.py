@@ -101,17 +101,26 @@ class TaskRunner:
         if claim.unreadable:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
             self._fail_unreadable(active, claim.unreadable, commit)
-        elif needs_inputs(claim):
+        elif needs_inputs(claim) or claim.crashes >= SUSPECT_CRASHES:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            active.task = self._tasks.start(self._load_inputs(active, commit))
-        elif claim.crashes >= SUSPECT_CRASHES:
-            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            active.task = self._tasks.start(self._run_suspect(active, commit))
+            wait = self._load_inputs if needs_inputs(claim) else self._run_suspect
+            active.task = self._tasks.start(wait(active, commit))
+            self._release_if_cancelled(active, commit)
         else:
             timed = claim.spec.timeout_ms or claim.name in self._timeouts_ms
             phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
             active = self._slots.add(claim, phase=phase)
             self._pacer.start(lambda: self._start_handler(active, commit))
+
+    def _release_if_cancelled(self, active: ActiveClaim, commit: Commit) -> None:
+        """Give a waiting claim back if its asyncio task is cancelled, even before that began."""
+
+        def release(task: asyncio.Task[Any]) -> None:
+            if task.cancelled() and not active.ended:
+                self._finish(active, None, commit)
+
+        assert active.task is not None
+        active.task.add_done_callback(release)
 
     def count_waits(self, claimed: ClaimResult) -> None:
         """Count how long the tasks of one call had been ready; one of them stands for all."""
@@ -137,8 +146,6 @@ class TaskRunner:
         claim = active.claim
         try:
             active.claim = await self._input_loader.load(claim)
-        except asyncio.CancelledError:
-            return self._finish(active, None, commit)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
                 return self._finish(active, await self._executor.refuse(claim, error), commit)
@@ -200,19 +207,15 @@ class TaskRunner:
         self._agent_counters.write(self._claim_table, (one.claim.name for one in claims))
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
-        try:
-            async with self.suspect_lock:
-                deadline_ns = self._deadline_ns(active.claim)
-                active.waiting = False
-                self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)
-                await self._run(active, commit)
-                # It has ended, though Redis does not know yet: do not blame it for the next crash.
-                # Unless it has cancelled all asyncio tasks: then that crash is its own.
-                if not (self._main_task and self._main_task.cancelling()):
-                    self._slots.set_phase(active, ClaimPhase.WAITING)
-        except asyncio.CancelledError:
-            if not active.ended:
-                self._finish(active, None, commit)
+        async with self.suspect_lock:
+            deadline_ns = self._deadline_ns(active.claim)
+            active.waiting = False
+            self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)
+            await self._run(active, commit)
+            # It has ended, though Redis does not know yet: do not blame it for the next crash.
+            # Unless it has cancelled all asyncio tasks: then that crash is its own.
+            if not (self._main_task and self._main_task.cancelling()):
+                self._slots.set_phase(active, ClaimPhase.WAITING)
 
     async def _run(self, active: ActiveClaim, commit: Commit) -> None:
         claim = active.claim
@@ -239,18 +242,17 @@ class TaskRunner:
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
         if outcome is not None and len(outcome.body) > PAYLOAD_MAX and outcome.kind == "succeeded":
+            self._release_if_cancelled(active, commit)
             outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
 
-    async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome | None:
+    async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome:
         """Put a large result into the blob store. During an outage it waits, without a timeout."""
         active.waiting = True
         self._slots.set_phase(active, ClaimPhase.WAITING)
         try:
             store = features.load_part("store_result")
             return replace(outcome, body=await store(self._engine, active.claim, outcome.body))
-        except asyncio.CancelledError:
-            return None
         except InvalidInput as error:
             return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
