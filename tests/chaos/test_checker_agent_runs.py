@@ -112,6 +112,7 @@ CASES: dict[str, tuple[Sequence[Line], str]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_history_breaks_exactly_its_rule(case: str) -> None:
+    """What faults may cause is no alarm, and the rest is reported under the right rule."""
     lines, rule = CASES[case]
 
     assert verdict(lines) == rule
@@ -129,6 +130,7 @@ def test_no_step_begins_that_was_called_at_the_cap() -> None:
 
 
 def test_only_crashes_and_a_budget_that_is_used_up_stop_a_run() -> None:
+    """A run that is refused below its cap has no other symptom."""
     assert verdict(STORED, cap=10, timelines={A: failed("budget-exceeded")}) == ""
     assert verdict(STORED, cap=11, timelines={A: failed("budget-exceeded")}) == "failed"
     assert verdict(STORED, cap=10, timelines={A: failed("ambiguous-key")}) == "failed"
@@ -139,10 +141,12 @@ def test_only_crashes_and_a_budget_that_is_used_up_stop_a_run() -> None:
 
 
 def test_the_output_of_a_dead_letter_may_be_purged() -> None:
+    """The fault `purge-dead-letters` does that while readers read."""
     assert verdict([("output-refused", "task-not-found")], timelines={A: failed("poison")}) == ""
 
 
 def test_a_failover_excuses_only_the_runs_that_it_may_have_hit() -> None:
+    """Otherwise one failover would hide the faults of all runs."""
     lines = [*STORED, began(3)]
 
     assert verdict(lines, replicated={0: 25, 35: 100}) == "(step)"

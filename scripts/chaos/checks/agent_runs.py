@@ -21,7 +21,7 @@ from typing import Any, Final
 from chaos.checks.flows import CRASHED_TOO_OFTEN
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
-from chaos.history.agent_run_history import AgentRun, Review, StepResult
+from chaos.history.agent_run_history import AgentRun, Review, StoredResult
 from chaos.history.history import History
 
 AT_THE_CAP: Final = ("budget-exceeded", "task-failed")
@@ -53,7 +53,7 @@ def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> It
                 yield Violation(rule, root, evidence, excused=excused)
 
 
-def _first_results(run: AgentRun) -> dict[tuple[str, str], StepResult]:
+def _first_results(run: AgentRun) -> dict[tuple[str, str], StoredResult]:
     """By task and step."""
     latest_first = sorted(run.results, key=lambda one: one.ms, reverse=True)
     return {(one.task_id, one.step): one for one in latest_first}

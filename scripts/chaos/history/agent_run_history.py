@@ -35,7 +35,7 @@ class StepExecution(NamedTuple):
     began_ms: int
 
 
-class StepResult(NamedTuple):
+class StoredResult(NamedTuple):
     """A result that was stored by `ms`."""
 
     task_id: str
@@ -79,7 +79,7 @@ class AgentRun:
     first_ms: int
     last_ms: int
     executions: list[StepExecution] = field(default_factory=list)
-    results: list[StepResult] = field(default_factory=list)
+    results: list[StoredResult] = field(default_factory=list)
     """Those that handlers got, and those that reviewers found."""
     approvals: list[ReceivedApproval] = field(default_factory=list)
     accepted: list[str] = field(default_factory=list)
@@ -101,7 +101,7 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
         case "step-began", task_id, step, *numbers:
             run.executions.append(StepExecution._make([task_id, step, *map(int, numbers), ms]))
         case "step-returned", task_id, step, words:
-            run.results.append(StepResult(task_id, step, json.loads(words), ms))
+            run.results.append(StoredResult(task_id, step, json.loads(words), ms))
         case "approval-received", _, number, proposal, value:
             approval = ReceivedApproval(int(number), json.loads(proposal), json.loads(value))
             run.approvals.append(approval)
@@ -113,4 +113,4 @@ def read_agent_run_line(runs: dict[str, AgentRun], line: Sequence[str]) -> None:
             run.refusals.append(code)
         case "run-reviewed", facts:
             run.reviews.append(review := Review(*json.loads(facts)))
-            run.results += [StepResult(one[0], one[1], one[2], ms) for one in review.steps]
+            run.results += [StoredResult(one[0], one[1], one[2], ms) for one in review.steps]
