@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks._sync.api import TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle
     from coordq.work.tasks.model import Task
+    from coordq.work.tasks.output.model import OutputItem
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -86,6 +87,12 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> Iterator[OutputItem]:
+        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._raw.stream(after=after, children=children, timeout=timeout)
+
     def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""
         return self._raw.get()
@@ -108,6 +115,12 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
     def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
+
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> AsyncIterator[OutputItem]:
+        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._raw.stream(after=after, children=children, timeout=timeout)
 
     async def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""
