@@ -126,8 +126,14 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         is_step = call["tool_def"].durable is not False
         prefix = "" if is_step else _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
-        with _setting(_tool_call, prefix):
-            return await super().wrap_tool_execute(ctx, **call)
+        try:
+            with _setting(_tool_call, prefix):
+                return await super().wrap_tool_execute(ctx, **call)
+        except InvalidInput as error:
+            if error.code != "inside-step" or not is_step:
+                raise
+            advice = f"The tool {ctx.tool_name!r} is a step: to let it wait, give it durable=False."
+            raise InvalidInput(f"{error.message} {advice}", code=error.code) from error
 
     async def handle_deferred_tool_calls(
         self, ctx: ai.RunContext[Any], *, requests: ai.DeferredToolRequests

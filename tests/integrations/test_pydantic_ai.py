@@ -298,3 +298,14 @@ def test_what_a_retry_cannot_cure_ends_the_task(
     with pytest.raises(TaskFailed, match=message):
         handle.result(60)
     assert handle.get().attempt == 1
+
+
+def test_a_tool_that_waits_is_told_how_to_declare_it(client: Client) -> None:
+    agent = Agent(model(("nap", 1)), name="a", deps_type=Context, capabilities=[CoordqDurability()])
+
+    @agent.tool
+    async def nap(run: RunContext[Context], n: int) -> None:
+        await run.deps.sleep(n)
+
+    with pytest.raises(TaskFailed, match=r"inside-step.*The tool 'nap'.*durable=False"):
+        start(client, lambda ctx: output(agent, deps=ctx)).result(60)
