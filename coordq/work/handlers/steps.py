@@ -224,7 +224,10 @@ def _dump(step: StepCall, value: Any) -> bytes:
             body = type_codec.dump_plain(value)
         type_codec.check_result(body)
     except (TypeError, ValueError, RecursionError) as error:
-        advice = "Annotate the step's function with the type that it returns"
+        advice = (
+            "Annotate the step's function with exactly the type that it returns, or call a "
+            'function of your own that returns plain JSON, such as result.model_dump(mode="json")'
+        )
         raise _not_json(step, f"{type_codec.first_line(error)}. {advice}") from error
     return body
 

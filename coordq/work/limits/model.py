@@ -294,7 +294,7 @@ def check_limits(limits: object, cost: object) -> None:
 def check_units(field: str, value: object) -> float:
     """Return `value` as a number of units. Raises InvalidInput (invalid-limit)."""
     if not is_number(value, 0, AMOUNT_MAX):
-        raise _invalid(field, f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.")
+        raise _invalid(field, f"{field}={value!r}: give an int or float, from 0 to {AMOUNT_MAX:,}.")
     return float(value)
 
 

@@ -325,6 +325,15 @@ async def untyped_model(ctx: Context) -> None:
     await ctx.step("ask", lambda: write("a"))
 
 
+async def method_of_an_sdk(ctx: Context) -> None:
+    """Its annotation cannot be used, and the user cannot change it."""
+
+    def create() -> Draft | threading.Thread:
+        return write("a")
+
+    await ctx.step("ask", create)
+
+
 async def approval_without_key(ctx: Context) -> None:
     """After a deploy it might answer another request."""
     await ctx.wait_approval()
@@ -352,6 +361,7 @@ async def large_proposal(ctx: Context) -> None:
         (same_key_across_checkpoints, "ambiguous-key", "before and after a checkpoint"),
         (wait_inside, "inside-step", "Call it in the handler"),
         (untyped_model, "result-not-json", "Annotate"),
+        (method_of_an_sdk, "result-not-json", "a function of your own"),
         (approval_without_key, "ambiguous-key", "needs a key"),
         (dead_child, "task-failed", ""),
         (expired_approval, "wait-expired", "timed out"),
