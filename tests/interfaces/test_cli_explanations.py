@@ -176,13 +176,32 @@ def test_show_and_retry_a_task_that_its_budget_has_stopped(shell: Shell, client:
     shown = shell("show", task_id).stdout
     assert "1,500 of 1,000 units spent" in shown
     assert f"coordq retry {task_id} --budget" in shown
+    assert shell.line("why", task_id).endswith(f"`coordq retry {task_id} --budget UNITS`.")
+    assert "traceback" not in shown
 
     shell("retry", task_id, "--budget", "5000")
+    assert "earlier error" in shell("show", task_id).stdout
     run_burst(client, agent)
 
     task = shell.json("show", task_id)
     assert task["state"] == "succeeded"
     assert task["budgets"] == [{"task_id": task_id, "cap": 5000, "spent": 3000}]
+
+
+def test_show_and_why_of_a_task_whose_child_keeps_its_budget(shell: Shell, client: Client) -> None:
+    """The child has neither spawned it nor waited for it."""
+    agent = Agent("spender")
+
+    @agent.task
+    async def spend(ctx: Context) -> None:
+        await ctx.step("pay", ctx.spend, 1_234_567)
+        await ctx.spawn("later", delay=3600, detached=True)
+
+    task_id = shell.line("enqueue", "spend", "--budget", "2000000")
+    run_burst(client, agent)
+
+    assert "cost 1,234,567" in shell("show", task_id).stdout
+    assert "or used its budget" in shell("why", task_id).stdout
 
 
 shop = Agent("shop")

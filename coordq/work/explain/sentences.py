@@ -61,7 +61,10 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
     holders = [f"its flow {task.spec.flow}"] if task.spec.flow else []
     if status.holders:
         others = f" and {status.holders - 1} more" if status.holders > 1 else ""
-        holders.append(f"task {status.first_holder}{others}, which spawned it or waited for it")
+        how = ", or used its budget" if task.spec.budget else ""
+        holders.append(
+            f"task {status.first_holder}{others}, which spawned it or waited for it{how}"
+        )
     if not holders:
         return ""
     purged = " It was purged, and is deleted when it is no longer needed." if status.purged else ""
@@ -69,6 +72,8 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 
 
 def _how_to_retry(task: Task) -> str:
+    if (task.error or {}).get("reason") == "budget-exceeded":
+        return ""  # its error names the command, and a plain retry would fail again
     flow = task.spec.flow
     with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
     return f" Retry it with `coordq queue dead-letter requeue {task.id}`{with_flow}."

@@ -54,6 +54,8 @@ def test_a_shell_lists_and_approves_requests(client: Client, shell: Shell) -> No
     listed = shell("task", "approvals").stdout
     assert "All about bees." in listed
     assert "Ship it?" in listed
+    assert "All about bees." in shell("show", handle.id).stdout  # which suggests `coordq approve`
+    assert shell.json("show", handle.id)["approvals"][0]["proposal"]["title"] == "Bees"
     for command in re.findall(r"coordq (approve .*)", listed):
         shell.line(*shlex.split(command), "--by", "bob", "--note", "fine")
 

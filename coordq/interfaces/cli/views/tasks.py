@@ -143,7 +143,7 @@ def step_line(step: StepRecord) -> str:
     """`search #2  1.5s  attempt 1  cost 300`."""
     number = f" #{step.occurrence}" if step.occurrence > 1 else ""
     took = format_duration(round(step.duration_ms))
-    cost = f"  cost {step.cost:,g}" if step.cost else ""
+    cost = f"  cost {step.cost:,.15g}" if step.cost else ""
     return f"{one_line(step.key)}{number}  {took}  attempt {step.attempt}{cost}"
 
 

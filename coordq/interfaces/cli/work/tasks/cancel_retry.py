@@ -57,7 +57,7 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
 
 @click.command("retry", cls=CLICommand)
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
-@option("--budget UNITS", "Set a new budget, and retry the descendants it stopped.", type=float)
+@option("--budget UNITS", "Set a new total, and retry the descendants it stopped.", type=float)
 def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | None) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
 

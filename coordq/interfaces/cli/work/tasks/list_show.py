@@ -128,8 +128,10 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     steps = cli.client.tasks.steps(task_id, load_blobs=False)
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
+    asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" else []
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
+        more["approvals"] = asked
         print_json(task.to_json() | {name: value for name, value in more.items() if value})
         return
     spent = [("budget", budget_line(one, task_id)) for one in budgets]
@@ -140,11 +142,18 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     if children:
         lines = [f"{child}  {printable(key)}" for key, child in children.items()]
         print_block("children", "\n".join(lines))
+    if asked and asked[0].proposal is not None:
+        print_block("proposal", value_text(asked[0].proposal))
+    _print_outcome(task)
+
+
+def _print_outcome(task: Task) -> None:
     if task.state == "succeeded":
         print_block("result", value_text(task.result))
     if task.error:
-        print_block("error", error_line(task.error))
-        if traceback := task.error.get("traceback"):
+        print_block("error" if task.state.ended else "earlier error", error_line(task.error))
+        is_a_fault = task.error.get("reason") != "budget-exceeded"
+        if is_a_fault and (traceback := task.error.get("traceback")):
             print_block("traceback", printable(str(traceback), keep="\n"))
 
 
