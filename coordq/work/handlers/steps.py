@@ -50,6 +50,10 @@ class StepCall:
     """Of the steps and spawns inside it, which later runs skip together with it."""
     published: dict[tuple[str, str], str] = field(default_factory=dict)
     """Likewise of its messages, see `Waits.next_message`."""
+    failed: dict[str, list[StepCall]] = field(default_factory=dict)
+    """By key: the steps inside it that have failed."""
+    failed_with: str = ""
+    """A digest of its arguments when it failed, as the handler may change them afterwards."""
 
     @property
     def id(self) -> str:
@@ -89,19 +93,21 @@ class Steps:
         """Whether a step has begun and is not stored yet."""
         return bool(self._running)
 
-    def identify(self, key: str, *call: Any) -> StepCall:
+    def identify(self, key: str, fn: Any, args: Any, kwargs: Any) -> StepCall:
         """Gives a call its identity. Repeating a call that has failed is a retry of that step."""
-        parent = self.current
+        while isinstance(fn, partial):  # no two of these are equal
+            fn, args, kwargs = fn.func, fn.args + args, fn.keywords | kwargs
+        parent, call = self.current, (fn, args, kwargs)
         step = StepCall(key, call, parent, f"{parent.id}/{key}" if parent else key)
-        failed = self._failed.get(step.name)
-        if retried := next((one for one in failed or () if _is_equal(one.call, call)), None):
-            self._failed[step.name].remove(retried)
-            step.occurrence, step.check = retried.occurrence, retried.check
-            return step
-        if failed:
+        if failed := (parent.failed if parent else self._failed).get(key):
+            step.check = value_digest(call[1:])
+            for one in failed:
+                if one.failed_with == step.check and _is_equal(one.call, call):
+                    failed.remove(one)
+                    step.occurrence, step.check = one.occurrence, one.check
+                    return step
             if not any(call[1:]):  # a lambda, whose arguments cannot be compared
                 raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
-            step.check = value_digest(call[1:])
         step.occurrence = self._waits.count(f"step {key}", "step", key, inside=parent)
         return step
 
@@ -171,15 +177,14 @@ class Steps:
 
     async def _end(self, step: StepCall, body: bytes | None) -> None:
         """Stores a result. None: the step has failed."""
-        failed = self._failed.setdefault(step.name, [])
-        failed.append(step)
+        has_failed = True
         try:
             if body is not None:
                 took_ms = round((clock.monotonic() - step.began) * 1000, 3)
                 facts = self._claim.attempt, took_ms, step.cost, step.check
                 stored = StoredStep(step.name, step.occurrence, *facts, body)
                 await self._backend.store_step(self._claim, stored)
-                failed.remove(step)
+                has_failed = False
                 self._waits.completed(f"step {step.name}")
                 if step.parent and self._stored is not None:  # for a retry of the parent
                     self._stored[step.id] = stored
@@ -187,6 +192,10 @@ class Steps:
                 await self._backend.book_spending(self._claim)
         finally:
             self._leave(step)
+            if has_failed:
+                step.failed_with = value_digest(step.call[1:])
+                failed = step.parent.failed if step.parent else self._failed
+                failed.setdefault(step.key, []).append(step)
 
     def _leave(self, step: StepCall) -> None:
         self._running.discard(step)
@@ -246,8 +255,6 @@ def _not_json(step: StepCall, why: str) -> InvalidInput:
 
 def _codec_of(fn: Any) -> type_codec.ResultCodec | None:
     """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
-    while isinstance(fn, partial):
-        fn = fn.func
     fn = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
     try:
         hint = fn.__annotations__["return"]

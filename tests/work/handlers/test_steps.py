@@ -255,6 +255,64 @@ def test_a_loop_may_skip_a_step_that_has_failed(client: Client) -> None:
     assert calls == ["a", "b", "c", "a"]
 
 
+def test_a_call_whose_arguments_were_changed_in_place_is_no_retry(client: Client) -> None:
+    """A conversation is one list that grows. Each question keeps its own answer in the next run."""
+    call = failing_once()
+
+    async def answer(messages: list[str]) -> str:
+        return await call(messages[-1])
+
+    async def handler(ctx: Context) -> dict[str, str]:
+        messages, answers = [], {}
+        for question in "abc":
+            messages.append(question)
+            with suppress(ConnectionError):
+                answers[question] = await ctx.step("ask", answer, messages)
+        await ctx.sleep(0.01)
+        return answers
+
+    assert start(client, handler).result(30) == {"a": "a", "b": "b", "c": "c"}
+    assert calls == ["a", "b", "c", "a"]
+
+
+def test_a_step_that_is_repeated_counts_its_inner_steps_anew(client: Client) -> None:
+    """The inner step that failed does not take the number of the next one."""
+    call = failing_once()
+
+    async def outer(ctx: Context, letters: str) -> list[str]:
+        return [await ctx.step("inner", call, what) for what in letters]
+
+    async def handler(ctx: Context) -> list[str]:
+        try:
+            found = await ctx.step("outer", partial(outer, ctx), "ab")
+        except ConnectionError:
+            found = await ctx.step("outer", partial(outer, ctx), "ab")
+        await ctx.sleep(0.01)
+        return found
+
+    assert start(client, handler).result(30) == ["a", "b"]
+    assert calls == ["a", "a", "b"]
+
+
+def test_a_step_that_is_being_stored_has_not_failed(client: Client) -> None:
+    """So an equal call that begins just then is another step."""
+
+    async def sample(ended: asyncio.Event) -> int:
+        ended.set()
+        return await pay(len(calls))
+
+    async def handler(ctx: Context) -> list[int]:
+        ended = asyncio.Event()
+        first = asyncio.create_task(ctx.step("sample", sample, ended))
+        await ended.wait()
+        return [await ctx.step("sample", sample, ended), await first]
+
+    handle = start(client, handler)
+
+    assert handle.result(30) == [1, 0]
+    assert [step.occurrence for step in client.tasks.steps(handle.id)] == [1, 2]
+
+
 def test_the_result_of_a_fallback_is_not_given_to_another_call(client: Client) -> None:
     """In the second run the first step succeeds, so the second of that key is another call."""
     call = failing_once()
