@@ -9,10 +9,11 @@ ARGV[3]  text      a line of facts, and then the result; only clients read it
 ARGV[4]  most      how many steps a task may have
 ARGV[5]  total     as in limits/spend; "" when there is nothing to book
 
-Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 the task has `most` steps already
+Returns  1 stored; 0 the claim is no longer held; -1 the task has `most` steps already
 
 HASH steps:<id> has two fields for each step: <n>, its text, where n counts from 1 in the order of completion, and
 k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see lib/retention.
+A step that is stored again is replaced: its run was cancelled before the reply, repeated it, and goes on with this result.
 ]]
 --- @include lib/record
 if ARGV[5] ~= '' then
@@ -24,8 +25,7 @@ if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local id = string.sub(ARGV[1], 1, 22)
 local key = KEYS[1] .. 'steps:' .. id
-if redis.call('HEXISTS', key, 'k:' .. ARGV[2]) == 1 then return 1 end
-local number = math.floor(redis.call('HLEN', key) / 2) + 1
+local number = tonumber(redis.call('HGET', key, 'k:' .. ARGV[2]) or '') or math.floor(redis.call('HLEN', key) / 2) + 1
 if number > tonumber(ARGV[4]) then return -1 end
 if number == 1 then
   local task = load_record(id)

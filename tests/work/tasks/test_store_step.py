@@ -32,6 +32,15 @@ def test_racing_and_repeated_calls_store_each_step_once(shard: ShardClient) -> N
     assert (sorted(found), more) == (sorted(step(f"s{n}") for n in range(20)), False)
 
 
+def test_later_runs_get_the_result_with_which_the_run_went_on(shard: ShardClient) -> None:
+    """A handler's timeout may come between the write and its reply. Then it repeats the step."""
+    held = shard.claim_by_id(shard.enqueue())
+    for one in step("s", b"1"), step("other"), step("s", b"2"):
+        assert shard.run(store_step(held.key, one))
+
+    assert shard.run(get_steps(held.id, 0)) == ([step("s", b"2"), step("other")], False)
+
+
 def test_a_lost_claim_stores_nothing(shard: ShardClient) -> None:
     """Else two workers could go on with different results of one step."""
     first = shard.claim_by_id(shard.enqueue())
