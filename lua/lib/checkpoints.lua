@@ -9,16 +9,17 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   round     of a callback after a retry of its flow: a number that differs for each end
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
   o:<step>  the step has emitted, see tasks/emit
+  emitters  how many of those fields there are; they do not count as waits
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)
   return task.flags ~= '-' and string.find(task.flags, 's', 1, true) ~= nil
 end
 
--- The caller writes the record.
+-- Returns whether the field is new. The caller writes the record.
 local function save_checkpoint(task, field, text)
-  redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, field, text)
   if not has_checkpoint(task) then task.flags = (task.flags == '-' and '' or task.flags) .. 's' end
+  return redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, field, text) == 1
 end
 
 -- For a task that has succeeded. The caller writes the record.

@@ -166,8 +166,9 @@ local function make_waits()
   -- Suspends a task whose claim has ended. timeout_ms: 0 for none; for kind time how long to wait.
   -- Returns "ok", or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
   function waits.suspend(task, timeout_ms, body)
-    local wait = read_wait(body)
-    if not wait or redis.call('HLEN', KEYS[1] .. 'checkpoint:' .. task.id) > WAITS_MAX then return 'senseless-wait' end
+    local wait, key = read_wait(body), KEYS[1] .. 'checkpoint:' .. task.id
+    local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
+    if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
     local outcome = nil
     if wait.kind == 'tasks' then
       local verdict, path = wait_for_tasks(task, wait)

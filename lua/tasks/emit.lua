@@ -41,7 +41,7 @@ if index == '0' and chunk ~= '' then
   local task = load_record(id)
   if not task then return 0 end
   local flags = task.flags
-  save_checkpoint(task, 'o:' .. step, 1)
+  if save_checkpoint(task, 'o:' .. step, 1) then redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1) end
   add_flag(task, 'f')
   if task.flags ~= flags then redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task)) end
 end

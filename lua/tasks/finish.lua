@@ -88,7 +88,7 @@ local function finish()
     write_records() -- it may wait for one of these, whose record then gets a flag
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
-    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait could never end' }
+    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait is invalid, or it has had 1,000 waits' }
     if verdict == 'dependency-cycle' then error = get_waits().cycle_error(path) end
     end_task(task, 'f', cjson.encode(error), verdict)
     return verdict

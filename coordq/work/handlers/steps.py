@@ -161,7 +161,7 @@ class Steps:
             await self._end(step, None)
             raise
         if body is not None:
-            self._waits.completed(f"step {step.name}")
+            self._completed(step)
             self._leave(step)
         step.began = clock.monotonic()
         return body
@@ -185,7 +185,7 @@ class Steps:
                 stored = StoredStep(step.name, step.occurrence, *facts, body)
                 await self._backend.store_step(self._claim, stored)
                 has_failed = False
-                self._waits.completed(f"step {step.name}")
+                self._completed(step)
                 if step.parent and self._stored is not None:  # for a retry of the parent
                     self._stored[step.id] = stored
             elif step.cost:
@@ -196,6 +196,10 @@ class Steps:
                 step.failed_with = value_digest(step.call[1:])
                 failed = step.parent.failed if step.parent else self._failed
                 failed.setdefault(step.key, []).append(step)
+
+    def _completed(self, step: StepCall) -> None:
+        self._waits.completed(f"step {step.name}")
+        self._waits.emitters.discard(step.id)  # each step that begins searches them
 
     def _leave(self, step: StepCall) -> None:
         self._running.discard(step)

@@ -106,6 +106,22 @@ def read(handle: coordq.TaskHandle[Any]) -> list[OutputItem]:
     return items
 
 
+def test_steps_that_emit_do_not_count_as_waits(client: Client) -> None:
+    """A task may have more steps than waits."""
+
+    async def handler(ctx: Context) -> None:
+        await asyncio.gather(*[ctx.step("say", say, ctx) for _ in range(1010)])
+        await ctx.sleep(0.01)
+
+    async def say(ctx: Context) -> None:
+        await ctx.emit("a")
+
+    handle = start(client, handler)
+
+    handle.result(60)
+    assert text(handle.stream(timeout=30)) == "a" * 1010
+
+
 def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
     client: Client,
 ) -> None:
