@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -381,7 +382,9 @@ class DurableContext:
                 code="ambiguous-key",
             )
         text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
-        wait = self._wait("wait_approval", key, timeout=timeout, about=value_digest(proposal))
+        # Only the JSON has what a model's serializers write, but its sets come in any order.
+        about = value_digest([proposal, sorted(re.findall(r"[^][{},:]+", text.decode()))])
+        wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
         return self._wait_until(wait)
 

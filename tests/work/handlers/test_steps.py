@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, field_serializer
 
 import coordq
 from coordq import Agent, Backoff, Client, Context
@@ -470,6 +470,33 @@ def test_another_proposal_is_another_request(
     client.tasks.approve(handle.id, request=second.id)
     assert handle.result(30) == second.proposal == "second"
     assert "Compute the proposal in ctx.step" in caplog.text
+
+
+def test_a_proposal_is_what_the_person_sees(client: Client) -> None:
+    """Also where only a serializer can read a field. The order of keys does not matter."""
+
+    class Table:
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+    class Drop(BaseModel, arbitrary_types_allowed=True):
+        table: Table
+
+        @field_serializer("table")
+        def _name(self, table: Table) -> str:
+            return table.name
+
+    async def handler(ctx: Context) -> None:
+        items = [("a", 1), ("drop", Drop(table=Table(f"t{ctx.attempt}")))]
+        calls.append(None)
+        await ctx.wait_approval("drop", proposal=dict(items[:: (-1) ** len(calls)]))
+        assert ctx.attempt == 2
+
+    handle = start(client, handler)
+    for name in "t1", "t2":
+        assert next_request(client, handle.id).proposal["drop"] == {"table": name}
+        client.tasks.approve(handle.id)
+    handle.result(30)
 
 
 def test_steps_live_as_long_as_their_task(client: Client) -> None:
