@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import operator
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
+from types import UnionType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
@@ -259,8 +261,9 @@ def _not_json(step: StepCall, why: str) -> InvalidInput:
 
 def _codec_of(fn: Any) -> type_codec.ResultCodec | None:
     """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
-    fn = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
     try:
+        fn = inspect.unwrap(fn)
+        fn = fn if inspect.isroutine(fn) else inspect.unwrap(type(fn).__call__)
         hint = fn.__annotations__["return"]
         return _compile(hint, fn.__module__)
     except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
@@ -272,4 +275,8 @@ def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
     """Only the return type is resolved, since those of parameters may be unknown at run time."""
     holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
     hint = typing.get_type_hints(holder, include_extras=True)["result"]
+    if typing.get_origin(hint) in {Awaitable, Coroutine}:
+        hint = typing.get_args(hint)[-1]
+    if typing.get_origin(hint) in {typing.Union, UnionType}:  # SDKs write `Message | Stream`
+        hint = reduce(operator.or_, filter(type_codec.is_usable, typing.get_args(hint)))
     return None if type_codec.simple_schema(hint) else type_codec.compile_result("step", hint)

@@ -364,7 +364,7 @@ def _typed_arguments(
         shape.__pydantic_config__ = config  # type: ignore[attr-defined]
         return shape, TypeAdapter(shape)
     except Exception as error:
-        culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
+        culprit = next((name for name, hint in parameters.items() if not is_usable(hint)), EXTRA)
         raise invalid_agent(
             f"task {task!r}: the hint of {culprit!r} cannot be used: {first_line(error)}",
             task=task,
@@ -372,7 +372,8 @@ def _typed_arguments(
         ) from error
 
 
-def _is_usable(hint: Any) -> bool:
+def is_usable(hint: Any) -> bool:
+    """Whether pydantic can read values of this type."""
     from pydantic import TypeAdapter
 
     try:

@@ -121,6 +121,32 @@ def test_a_step_runs_once_and_has_the_same_typed_result_in_each_run(client: Clie
     assert all(step.duration_ms > 0 for step in steps)
 
 
+def create() -> Draft | threading.Thread:
+    """Like the method of an SDK, which may also return a stream."""
+    return write("a")
+
+
+def create_later() -> Awaitable[Draft]:
+    """Is not async itself."""
+    return asyncio.to_thread(write, "a")
+
+
+@agent.task
+def create_task() -> Draft:
+    """A task's function may be called directly."""
+    return write("a")
+
+
+@pytest.mark.parametrize("fn", [create, create_later, create_task])
+def test_the_type_of_a_result_is_found_in_other_annotations(client: Client, fn: Any) -> None:
+    """The call is paid for by then, so its result must not be refused."""
+
+    async def handler(ctx: Context) -> str:
+        return type(await ctx.step("write", fn)).__name__
+
+    assert start(client, handler).result(30) == "Draft"
+
+
 def test_steps_of_a_sync_handler_may_run_in_threads(client: Client) -> None:
     """The barrier shows that they run at the same time."""
     together = threading.Barrier(3, timeout=30)
