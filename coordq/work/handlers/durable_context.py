@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, over
 
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
-from coordq.base.names import check_key, check_name
+from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.wording import closest
 from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
 from coordq.work.handlers.identity import running_task
@@ -214,7 +214,8 @@ class DurableContext:
                 'ctx.step takes a key, a function and its arguments: write ctx.step("plan", plan, '
                 "topic), not plan(topic)."
             )
-        check_key(key)
+        if len(key) > KEY_MAX:  # as with a URL or a question in it
+            key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
         backend = self._usable_backend("step")
         if self._steps is None:
             from coordq.work.handlers.steps import Steps

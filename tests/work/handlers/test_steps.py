@@ -219,6 +219,18 @@ def test_a_wait_stores_running_steps_and_stops_other_work(client: Client, parall
     assert sorted(calls) == ["a1", "a2", "b1", "b2", "stopped"]
 
 
+def test_long_keys_are_told_apart_by_their_ends(client: Client) -> None:
+    """A key may be made from a URL."""
+
+    async def handler(ctx: Context) -> list[str]:
+        for end in "ab"[:: -1 if calls else 1]:
+            assert await ctx.step("x" * 5000 + end, pay, end) == end
+        await ctx.sleep(0.01)
+        return calls
+
+    assert start(client, handler).result(30) == ["a", "b"]
+
+
 def test_an_error_lets_the_running_steps_finish(client: Client) -> None:
     """Only the step that failed runs again."""
 
