@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import inspect
 import operator
+import threading
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache, partial, reduce
+from itertools import takewhile
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
-from coordq.work.handlers.identity import Occurrences, ambiguous_key
+from coordq.work.handlers.identity import Occurrences, ambiguous_key, running_task
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks import type_codec
 from coordq.work.tasks.calls.steps import StoredStep
@@ -27,7 +29,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.wait_state import Waits
 
-_AFTER_FAILURE: Final = "for different calls, one of which has failed"
+_AFTER_FAILURE: Final = "for different calls, after a step has failed"
+_OTHER_KEY: Final = "~"
 _current: Final[ContextVar[StepCall | None]] = ContextVar("coordq_step", default=None)
 
 
@@ -44,16 +47,23 @@ class StepCall:
     """Its key, after the id of its parent if it has one."""
     occurrence: int = 0
     check: str = ""
-    """A digest of its arguments, if an earlier step with its key has failed. That step may succeed
-    in the next run and lead the handler elsewhere, so this result must not go to another call."""
+    """A digest of its arguments, if an earlier step has failed; after "~" if that had another key.
+    It may succeed in the next run and lead the handler elsewhere, and this result must not go to
+    another call."""
+    caller: object = None
+    was_passed: bool = False
+    """Whether its caller went on to other steps after it had failed."""
+    copies: dict[int, str] = field(default_factory=dict)
+    """Further occurrences that get its result, with their checks. A retry that comes after other
+    steps may be made again in the next run, as when a stored answer of a model asks for it."""
     cost: float = 0
     began: float = 0
     occurrences: Occurrences = field(default_factory=Occurrences)
     """Of the steps and spawns inside it, which later runs skip together with it."""
     published: dict[tuple[str, str], str] = field(default_factory=dict)
     """Likewise of its messages, see `Waits.next_message`."""
-    failed: dict[str, list[StepCall]] = field(default_factory=dict)
-    """By key: the steps inside it that have failed."""
+    failed: list[StepCall] = field(default_factory=list)
+    """The steps inside it that have failed."""
     failed_with: str = ""
     """A digest of its arguments when it failed, as the handler may change them afterwards."""
 
@@ -81,7 +91,8 @@ class Steps:
         self._loading = asyncio.Lock()
         self._running: set[StepCall] = set()
         self._idle = asyncio.Event()
-        self._failed: dict[str, list[StepCall]] = {}
+        self._failed: list[StepCall] = []
+        self._replayed: set[str] = set()
         self._closed = False
 
     @property
@@ -101,16 +112,23 @@ class Steps:
             fn, args, kwargs = fn.func, fn.args + args, fn.keywords | kwargs
         parent, call = self.current, (fn, args, kwargs)
         step = StepCall(key, call, parent, f"{parent.id}/{key}" if parent else key)
-        if failed := (parent.failed if parent else self._failed).get(key):
+        step.caller = running_task() or threading.current_thread()
+        count = partial(self._waits.count, f"step {key}", "step", key, inside=parent)
+        if failed := parent.failed if parent else self._failed:
             step.check = value_digest(call[1:])
             for one in failed:
-                if one.failed_with == step.check and _is_equal(one.call, call):
+                if (one.key, one.failed_with) == (key, step.check) and _is_equal(one.call, call):
                     failed.remove(one)
+                    step.copies = one.copies | ({count(): step.check} if one.was_passed else {})
                     step.occurrence, step.check = one.occurrence, one.check
                     return step
-            if not any(call[1:]):  # a lambda, whose arguments cannot be compared
+            for one in failed:
+                one.was_passed |= one.key != key and one.caller is step.caller
+            if all(one.key != key for one in failed):
+                step.check = _OTHER_KEY + step.check
+            elif not any(call[1:]):  # a lambda, whose arguments cannot be compared
                 raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
-        step.occurrence = self._waits.count(f"step {key}", "step", key, inside=parent)
+        step.occurrence = count()
         return step
 
     async def run(self, step: StepCall) -> Any:
@@ -172,10 +190,17 @@ class Steps:
         async with self._loading:
             if self._stored is None:
                 self._stored = {one.id: one for one in await self._backend.load_steps(self._claim)}
-        stored = self._stored.get(step.id)
-        if stored and stored.check and stored.check != value_digest(step.call[1:]):
-            raise ambiguous_key("step", step.key, _AFTER_FAILURE)
-        return await self._backend.step_result(self._claim, stored) if stored else None
+        if (stored := self._stored.get(step.id)) is None:
+            return None
+        if stored.check and not stored.check.endswith(value_digest(step.call[1:])):
+            # With another key, other arguments are to be expected. But if the run has not come to
+            # the next call of the key that failed, a loop is in another round than it was.
+            earlier = takewhile(lambda one: one is not stored, self._stored.values())
+            skipped = [one for one in (*earlier, stored) if one.id not in self._replayed]
+            if any(one.check[:1] not in {"", _OTHER_KEY} for one in skipped):
+                raise ambiguous_key("step", step.key, _AFTER_FAILURE)
+        self._replayed.add(step.id)
+        return await self._backend.step_result(self._claim, stored)
 
     async def _end(self, step: StepCall, body: bytes | None) -> None:
         """Stores a result. None: the step has failed."""
@@ -185,19 +210,20 @@ class Steps:
                 took_ms = round((clock.monotonic() - step.began) * 1000, 3)
                 facts = self._claim.attempt, took_ms, step.cost, step.check
                 stored = StoredStep(step.name, step.occurrence, *facts, body)
-                await self._backend.store_step(self._claim, stored)
+                copy = partial(stored._replace, duration_ms=0, cost=0)
+                for one in stored, *(copy(occurrence=n, check=c) for n, c in step.copies.items()):
+                    await self._backend.store_step(self._claim, one)
+                    if step.parent and self._stored is not None:  # for a retry of the parent
+                        self._stored[one.id] = one
                 has_failed = False
                 self._completed(step)
-                if step.parent and self._stored is not None:  # for a retry of the parent
-                    self._stored[step.id] = stored
             elif step.cost:
                 await self._backend.book_spending(self._claim)
         finally:
             self._leave(step)
             if has_failed:
                 step.failed_with = value_digest(step.call[1:])
-                failed = step.parent.failed if step.parent else self._failed
-                failed.setdefault(step.key, []).append(step)
+                (step.parent.failed if step.parent else self._failed).append(step)
 
     def _completed(self, step: StepCall) -> None:
         self._waits.completed(f"step {step.name}")

@@ -1,0 +1,61 @@
+"""A handler that goes on after a step has failed may go another way in its next run."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coordq import Client, Context
+from tests.work.handlers import test_steps
+from tests.work.handlers.test_steps import calls, failing_once, failure, pay, start
+
+client = test_steps.client
+
+
+def test_a_model_may_ask_for_a_failed_tool_call_again(client: Client) -> None:
+    """The next run makes that call twice too. Each tool runs until it has succeeded once."""
+    tool = failing_once()
+
+    async def think(results: list[str]) -> str:
+        return "aab"[len(results)]
+
+    async def handler(ctx: Context) -> list[str]:
+        results: list[str] = []
+        for _ in range(3):
+            wanted = await ctx.step("think", think, results)
+            try:
+                results.append(await ctx.step("tool", tool, wanted))
+            except ConnectionError:
+                results.append("error")
+        await ctx.sleep(0.01)
+        return results
+
+    assert start(client, handler).result(30) == calls == ["a", "a", "b"]
+
+
+def test_a_loop_that_skipped_a_round_does_not_get_the_results_of_the_next(client: Client) -> None:
+    """In the second run the first page is fetched, and the first stored `parse` is not for it."""
+    fetch = failing_once()
+
+    async def handler(ctx: Context) -> None:
+        for url in "ab":
+            with suppress(ConnectionError):
+                await ctx.step("parse", pay, await ctx.step("fetch", fetch, url))
+        await ctx.sleep(0.01)
+
+    assert failure(start(client, handler))[:2] == ("ambiguous-key", 1)
+
+
+def test_a_step_after_a_fallback_keeps_its_result(client: Client) -> None:
+    """Although it has other arguments in the second run."""
+    ask = failing_once()
+
+    async def handler(ctx: Context) -> str:
+        try:
+            answer = await ctx.step("ask", ask, "large")
+        except ConnectionError:
+            answer = await ctx.step("fallback", ask, "small")
+        summary: str = await ctx.step("summary", pay, answer)
+        await ctx.sleep(0.01)
+        return summary
+
+    assert start(client, handler).result(30) == "small"
