@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
+from coordq.base.content_hash import digest
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.names import KEY_MAX, check_key, check_name
@@ -384,7 +385,7 @@ class DurableContext:
             )
         text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
         # Only the JSON has what a model's serializers write, but its sets come in any order.
-        about = value_digest([proposal, sorted(re.findall(r"[^][{},:]+", text.decode()))])
+        about = digest(value_digest(proposal), sorted(re.findall(r"[^][{},:]+", text.decode())))
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
         return self._wait_until(wait)

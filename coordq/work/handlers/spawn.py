@@ -90,7 +90,7 @@ def value_digest(value: Any) -> str:
     """A digest of a value that is the same in every process."""
     try:
         text = _canonical(value)
-    except (ValueError, RecursionError):
+    except Exception:  # noqa: BLE001 - the arguments of a step may be any objects
         text = b""  # what is stored is refused with a reason
     return hashlib.blake2b(text, digest_size=12).hexdigest()
 
@@ -110,7 +110,7 @@ def _canonical(value: Any) -> bytes:
     if pydantic is not None and isinstance(value, pydantic.BaseModel):
         value = dict(iter(value))
     elif dataclasses.is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        value = {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
     if isinstance(value, Mapping):
         return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
     if isinstance(value, set | frozenset):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
 
 from coordq import Client, Context
 from tests.work.handlers import test_steps
@@ -59,3 +60,24 @@ def test_a_step_after_a_fallback_keeps_its_result(client: Client) -> None:
         return summary
 
     assert start(client, handler).result(30) == "small"
+
+
+def test_a_class_among_the_arguments_does_not_hide_the_error(client: Client) -> None:
+    """It is how the format of a model's answer is given."""
+    ask = failing_once()
+
+    @dataclass
+    class Answer:
+        text: str
+
+    async def parse(what: str, _format: type) -> str:
+        return await ask(what)
+
+    async def handler(ctx: Context) -> str:
+        with suppress(ConnectionError):
+            await ctx.step("ask", parse, "a", Answer)
+        return await ctx.step("ask", parse, "b", Answer)
+
+    handle = start(client, handler)
+
+    assert (handle.result(30), handle.get().attempt) == ("b", 1)
