@@ -407,10 +407,10 @@ class DurableContext:
         """Wait for `seconds` (or a timedelta), however long, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
-    async def finish_steps(self) -> None:
-        """Let the running steps end, and no others begin. For the executor."""
+    async def finish_steps(self, *, reopen: bool = False) -> None:
+        """Let the running steps end, and no others begin; reopen: until then. For the executor."""
         if self._steps is not None:
-            await self._steps.close()
+            await self._steps.close(reopen=reopen)
 
     async def finish_output(self) -> None:
         """Drop the chunks outside steps that only earlier runs have emitted. For the executor."""

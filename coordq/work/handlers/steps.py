@@ -159,12 +159,14 @@ class Steps:
                 self._backend.run_blocking(self._end(step, body))
         return _load(step, body)
 
-    async def close(self) -> None:
+    async def close(self, *, reopen: bool = False) -> None:
         """Lets no more steps begin, and waits until the running ones are stored or have failed."""
         self._closed = True
         while self._running:
             self._idle.clear()
             await self._idle.wait()
+        if reopen:
+            self._closed = False
 
     async def _begin(self, step: StepCall) -> bytes | None:
         """Returns the stored result, or None if the step has to run now."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
-from coordq import Client, Context
+from coordq import Agent, Client, Context, Middleware
+from coordq.testing import InProcessWorker
 from tests.work.handlers import test_steps
 from tests.work.handlers.test_steps import calls, failing_once, failure, pay, start
 
@@ -81,3 +83,26 @@ def test_a_class_among_the_arguments_does_not_hide_the_error(client: Client) -> 
     handle = start(client, handler)
 
     assert (handle.result(30), handle.get().attempt) == ("b", 1)
+
+
+def test_middleware_may_go_on_with_steps_after_an_error(client: Client) -> None:
+    """With its own, and by calling the handler again."""
+    ask = failing_once()
+
+    class Again(Middleware):
+        async def wrap_run(self, ctx: Context, call_next: Any) -> Any:
+            try:
+                return await call_next()
+            except ConnectionError:
+                await ctx.step("report", pay, "report")
+                return await call_next()
+
+    agent = Agent("wrapped", middleware=[Again()])
+
+    @agent.task(queue="wrapped", max_attempts=1)
+    async def wrapped(ctx: Context) -> str:
+        return await ctx.step("ask", ask, "a")
+
+    with InProcessWorker(client, agent):
+        assert wrapped.enqueue(client).result(30) == "a"
+    assert calls == ["a", "report", "a"]

@@ -113,7 +113,7 @@ class MiddlewareChain:
         try:
             value = await self._call(run.handler, ctx, arguments)
         except Exception as error:
-            await ctx.finish_steps()
+            await ctx.finish_steps(reopen=run.handler.hooks.has_run_hooks)  # these may go on
             if ctx.stop_reason is None:
                 raise
             raise ctx.stop_reason from error  # the handler caught it
