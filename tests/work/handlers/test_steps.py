@@ -431,6 +431,15 @@ async def dead_child(ctx: Context) -> None:
     await with_group(ctx.wait_for(await ctx.spawn(child, {"n": -1})))
 
 
+async def rejection_in_a_branch(ctx: Context) -> None:
+    """The group wraps the exception."""
+
+    async def check() -> None:
+        raise coordq.Reject("spam")
+
+    await with_group(ctx.step("check", check))
+
+
 async def expired_approval(ctx: Context) -> None:
     """It stays expired."""
     await ctx.wait_approval("send", timeout=0.01)
@@ -450,6 +459,7 @@ async def large_proposal(ctx: Context) -> None:
         (untyped_model, "result-not-json", "Annotate"),
         (approval_without_key, "ambiguous-key", "needs a key"),
         (dead_child, "task-failed", ""),
+        (rejection_in_a_branch, "rejected: spam", "spam"),
         (expired_approval, "wait-expired", "timed out"),
         (large_proposal, "payload-too-large", "proposal"),
     ],
@@ -461,7 +471,7 @@ def test_what_a_retry_cannot_repair_ends_the_task_at_once(
     found, attempt, message = failure(start(client, handler))
 
     assert (found, attempt) == (reason, 1)
-    assert advice in message or "ExceptionGroup" in message
+    assert advice in message
 
 
 def test_a_requeued_dead_letter_continues_after_its_last_step(client: Client) -> None:

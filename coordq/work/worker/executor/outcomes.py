@@ -127,6 +127,7 @@ def of_error(
     chance: Chance = random.random,
 ) -> TaskOutcome:
     """The outcome of a run that raised an exception."""
+    error = _decisive(error)
     if isinstance(error, Snooze | RateLimited):
         return _postponed(claim, error)
     if isinstance(error, Reject):
@@ -161,10 +162,16 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
     return TaskOutcome("rate-limited", claim.id, claim.fence, slot.encode(), _ms(error.seconds))
 
 
+def _decisive(error: BaseException) -> BaseException:
+    """The final error or control exception inside a group, as from a TaskGroup; else `error`."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    found = error.subgroup(lambda one: bool(_final_reason(one))) or error.subgroup(ControlException)
+    return _decisive(found.exceptions[0]) if found else error
+
+
 def _final_reason(error: BaseException) -> str:
     """The reason of an error that a retry cannot repair; "" for others."""
-    if isinstance(error, BaseExceptionGroup):
-        return next(filter(None, map(_final_reason, error.exceptions)), "")
     if isinstance(error, BatchResultCountMismatch):
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
