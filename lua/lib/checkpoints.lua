@@ -7,6 +7,7 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   round     of a callback after a retry of its flow: a number that differs for each end
+  answer    how the last wait for an approval or a signal ended: value or error
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
   o:<step>  the step has emitted, see tasks/emit
   emitters  how many of those fields there are; they do not count as waits
@@ -30,7 +31,10 @@ local function delete_checkpoint(task)
 end
 
 -- Clears the results of failed waits: they would end the handler again as soon as it asks.
+-- They stay if the handler has gone on to a later answer, and has ended for another reason.
 local function clear_failed_waits(task)
+  local is_cause = string.find(task.text, '"approval-rejected"', 1, true) or string.find(task.text, '"wait-expired"', 1, true)
+  if not is_cause and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 'value' then return end
   local flat = redis.call('HGETALL', KEYS[1] .. 'checkpoint:' .. task.id)
   for i = 1, #flat, 2 do
     if string.find(flat[i], '^w:') and string.find(flat[i + 1], '^{"error"') then

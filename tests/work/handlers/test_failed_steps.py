@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordq import Agent, Client, Context, Middleware
+from coordq.errors import ApprovalRejected
 from coordq.testing import InProcessWorker
 from tests.work.handlers import test_steps
-from tests.work.handlers.test_steps import calls, failing_once, failure, pay, start
+from tests.work.handlers.test_steps import calls, failing_once, failure, next_request, pay, start
 
 client = test_steps.client
 
@@ -106,3 +107,24 @@ def test_middleware_may_go_on_with_steps_after_an_error(client: Client) -> None:
     with InProcessWorker(client, agent):
         assert wrapped.enqueue(client).result(30) == "a"
     assert calls == ["a", "report", "a"]
+
+
+def test_a_requeue_does_not_ask_about_a_draft_that_was_replaced(client: Client) -> None:
+    """The handler has dealt with that rejection, and has failed for another reason."""
+
+    async def handler(ctx: Context) -> str:
+        for draft in "ab":
+            with suppress(ApprovalRejected):
+                await ctx.wait_approval("publish", proposal=draft)
+                break
+        assert "repaired" in calls
+        return draft
+
+    handle = start(client, handler)
+    for answer in client.tasks.reject, client.tasks.approve:
+        answer(handle.id, request=next_request(client, handle.id).id)
+    assert failure(handle)[0] == "exception"
+    calls.append("repaired")
+    client.tasks.retry(handle.id)
+
+    assert handle.result(30) == "b"
