@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 STATE: Final = "state"
 WAIT: Final = "w:"
 REPLAYED: Final = "_replayed"
-"""An attribute of the errors that a wait raises. Each later attempt would get the same error."""
+"""An attribute of errors that each later attempt would get too, such as those of waits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ class Waits:
         self.state: Any = state
         self._state_digest = "" if state is None else digest(state)
 
-    def next_message(self, topic: str, content: object, step: StepCall | None) -> str:
+    def next_message(self, topic: str, content: object, step: StepCall | None = None) -> str:
         """A hash of a message and of those before it to that topic.
 
         A handler that reads its checkpoint may skip messages, so only those since then count. It
