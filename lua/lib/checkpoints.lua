@@ -7,7 +7,7 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   round     of a callback after a retry of its flow: a number that differs for each end
-  answer    how the last wait for an approval or a signal ended: value or error
+  answer    once a wait for an approval or a signal has failed: how the last one ended, value or error
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
   o:<step>  the step has emitted, see tasks/emit
   emitters  how many of those fields there are; they do not count as waits

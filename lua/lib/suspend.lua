@@ -99,8 +99,9 @@ local function make_waits()
   function waits.resume(task, wait, outcome)
     waits.remove(task)
     if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
-    if wait and (wait.kind == 'approval' or wait.kind == 'signal') then
-      save_checkpoint(task, 'answer', string.sub(outcome, 3, 7))
+    local answer = wait and (wait.kind == 'approval' or wait.kind == 'signal') and string.sub(outcome, 3, 7)
+    if answer == 'error' or answer and redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1 then
+      save_checkpoint(task, 'answer', answer)
     end
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
