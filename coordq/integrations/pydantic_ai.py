@@ -223,7 +223,7 @@ class _Operation:
     """The function of a step. All are equal, so that one after a failure is a retry of the step."""
 
     body: Callable[[], Awaitable[object]] = field(compare=False)
-    ran: bool = field(default=False, compare=False)
+    ran = False  # no field, since a call whose arguments have changed is no retry
 
     async def run(self) -> Any:
         self.ran = True

@@ -119,7 +119,8 @@ class Steps:
             for one in failed:
                 if (one.key, one.failed_with) == (key, step.check) and _is_equal(one.call, call):
                     failed.remove(one)
-                    step.copies = one.copies | ({count(): step.check} if one.was_passed else {})
+                    is_new_call = one.was_passed and one.caller is step.caller
+                    step.copies = one.copies | ({count(): step.check} if is_new_call else {})
                     step.occurrence, step.check = one.occurrence, one.check
                     return step
             for one in failed:

@@ -337,7 +337,8 @@ def test_a_step_that_is_being_stored_has_not_failed(client: Client) -> None:
 
     async def sample(ended: asyncio.Event) -> int:
         ended.set()
-        return await pay(len(calls))
+        await pay("sample")
+        return len(calls) - 1
 
     async def handler(ctx: Context) -> list[int]:
         ended = asyncio.Event()
