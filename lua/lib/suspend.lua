@@ -99,6 +99,10 @@ local function make_waits()
   function waits.resume(task, wait, outcome)
     waits.remove(task)
     if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
+    local answer = wait and (wait.kind == 'approval' or wait.kind == 'signal') and string.sub(outcome, 3, 7)
+    if answer == 'error' or answer and redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1 then
+      save_checkpoint(task, 'answer', answer)
+    end
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
@@ -166,8 +170,9 @@ local function make_waits()
   -- Suspends a task whose claim has ended. timeout_ms: 0 for none; for kind time how long to wait.
   -- Returns "ok", or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
   function waits.suspend(task, timeout_ms, body)
-    local wait = read_wait(body)
-    if not wait or redis.call('HLEN', KEYS[1] .. 'checkpoint:' .. task.id) > WAITS_MAX then return 'senseless-wait' end
+    local wait, key = read_wait(body), KEYS[1] .. 'checkpoint:' .. task.id
+    local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
+    if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
     local outcome = nil
     if wait.kind == 'tasks' then
       local verdict, path = wait_for_tasks(task, wait)

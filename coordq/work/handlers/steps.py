@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import operator
+import threading
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
+from itertools import takewhile
+from types import UnionType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
-from coordq.work.handlers.identity import Occurrences, ambiguous_key
+from coordq.work.handlers.identity import Occurrences, ambiguous_key, running_task
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks import type_codec
 from coordq.work.tasks.calls.steps import StoredStep
@@ -25,7 +29,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.output import OutputWriter
     from coordq.work.handlers.wait_state import Waits
 
-_AFTER_FAILURE: Final = "for different calls, one of which has failed"
+_AFTER_FAILURE: Final = "for different calls, after a step has failed"
+_OTHER_KEY: Final = "~"
 _current: Final[ContextVar[StepCall | None]] = ContextVar("coordq_step", default=None)
 
 
@@ -42,14 +47,25 @@ class StepCall:
     """Its key, after the id of its parent if it has one."""
     occurrence: int = 0
     check: str = ""
-    """A digest of its arguments, if an earlier step with its key has failed. That step may succeed
-    in the next run and lead the handler elsewhere, so this result must not go to another call."""
+    """A digest of its arguments, if an earlier step has failed; after "~" if that had another key.
+    It may succeed in the next run and lead the handler elsewhere, and this result must not go to
+    another call."""
+    caller: object = None
+    was_passed: bool = False
+    """Whether its caller went on to other steps after it had failed."""
+    copies: dict[int, str] = field(default_factory=dict)
+    """Further occurrences that get its result, with their checks. A retry that comes after other
+    steps may be made again in the next run, as when a stored answer of a model asks for it."""
     cost: float = 0
     began: float = 0
     occurrences: Occurrences = field(default_factory=Occurrences)
     """Of the steps and spawns inside it, which later runs skip together with it."""
     published: dict[tuple[str, str], str] = field(default_factory=dict)
     """Likewise of its messages, see `Waits.next_message`."""
+    failed: list[StepCall] = field(default_factory=list)
+    """The steps inside it that have failed."""
+    failed_with: str = ""
+    """A digest of its arguments when it failed, as the handler may change them afterwards."""
 
     @property
     def id(self) -> str:
@@ -75,7 +91,8 @@ class Steps:
         self._loading = asyncio.Lock()
         self._running: set[StepCall] = set()
         self._idle = asyncio.Event()
-        self._failed: dict[str, list[StepCall]] = {}
+        self._failed: list[StepCall] = []
+        self._replayed: set[str] = set()
         self._closed = False
 
     @property
@@ -89,20 +106,30 @@ class Steps:
         """Whether a step has begun and is not stored yet."""
         return bool(self._running)
 
-    def identify(self, key: str, *call: Any) -> StepCall:
+    def identify(self, key: str, fn: Any, args: Any, kwargs: Any) -> StepCall:
         """Gives a call its identity. Repeating a call that has failed is a retry of that step."""
-        parent = self.current
+        while isinstance(fn, partial):  # no two of these are equal
+            fn, args, kwargs = fn.func, fn.args + args, fn.keywords | kwargs
+        parent, call = self.current, (fn, args, kwargs)
         step = StepCall(key, call, parent, f"{parent.id}/{key}" if parent else key)
-        failed = self._failed.get(step.name)
-        if retried := next((one for one in failed or () if _is_equal(one.call, call)), None):
-            self._failed[step.name].remove(retried)
-            step.occurrence, step.check = retried.occurrence, retried.check
-            return step
-        if failed:
-            if not any(call[1:]):  # a lambda, whose arguments cannot be compared
-                raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
+        step.caller = running_task() or threading.current_thread()
+        count = partial(self._waits.count, f"step {key}", "step", key, inside=parent)
+        if failed := parent.failed if parent else self._failed:
             step.check = value_digest(call[1:])
-        step.occurrence = self._waits.count(f"step {key}", "step", key, inside=parent)
+            for one in failed:
+                if (one.key, one.failed_with) == (key, step.check) and _is_equal(one.call, call):
+                    failed.remove(one)
+                    is_new_call = one.was_passed and one.caller is step.caller
+                    step.copies = one.copies | ({count(): step.check} if is_new_call else {})
+                    step.occurrence, step.check = one.occurrence, one.check
+                    return step
+            for one in failed:
+                one.was_passed |= one.key != key and one.caller is step.caller
+            if all(one.key != key for one in failed):
+                step.check = _OTHER_KEY + step.check
+            elif not any(call[1:]):  # a lambda, whose arguments cannot be compared
+                raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
+        step.occurrence = count()
         return step
 
     async def run(self, step: StepCall) -> Any:
@@ -133,12 +160,14 @@ class Steps:
                 self._backend.run_blocking(self._end(step, body))
         return _load(step, body)
 
-    async def close(self) -> None:
+    async def close(self, *, reopen: bool = False) -> None:
         """Lets no more steps begin, and waits until the running ones are stored or have failed."""
         self._closed = True
         while self._running:
             self._idle.clear()
             await self._idle.wait()
+        if reopen:
+            self._closed = False
 
     async def _begin(self, step: StepCall) -> bytes | None:
         """Returns the stored result, or None if the step has to run now."""
@@ -155,7 +184,7 @@ class Steps:
             await self._end(step, None)
             raise
         if body is not None:
-            self._waits.completed(f"step {step.name}")
+            self._completed(step)
             self._leave(step)
         step.began = clock.monotonic()
         return body
@@ -164,29 +193,44 @@ class Steps:
         async with self._loading:
             if self._stored is None:
                 self._stored = {one.id: one for one in await self._backend.load_steps(self._claim)}
-        stored = self._stored.get(step.id)
-        if stored and stored.check and stored.check != value_digest(step.call[1:]):
-            raise ambiguous_key("step", step.key, _AFTER_FAILURE)
-        return await self._backend.step_result(self._claim, stored) if stored else None
+        if (stored := self._stored.get(step.id)) is None:
+            return None
+        if stored.check and not stored.check.endswith(value_digest(step.call[1:])):
+            # With another key, other arguments are to be expected. But if the run has not come to
+            # the next call of the key that failed, a loop is in another round than it was.
+            earlier = takewhile(lambda one: one is not stored, self._stored.values())
+            skipped = [one for one in (*earlier, stored) if one.id not in self._replayed]
+            if any(one.check[:1] not in {"", _OTHER_KEY} for one in skipped):
+                raise ambiguous_key("step", step.key, _AFTER_FAILURE)
+        self._replayed.add(step.id)
+        return await self._backend.step_result(self._claim, stored)
 
     async def _end(self, step: StepCall, body: bytes | None) -> None:
         """Stores a result. None: the step has failed."""
-        failed = self._failed.setdefault(step.name, [])
-        failed.append(step)
+        has_failed = True
         try:
             if body is not None:
                 took_ms = round((clock.monotonic() - step.began) * 1000, 3)
                 facts = self._claim.attempt, took_ms, step.cost, step.check
                 stored = StoredStep(step.name, step.occurrence, *facts, body)
-                await self._backend.store_step(self._claim, stored)
-                failed.remove(step)
-                self._waits.completed(f"step {step.name}")
-                if step.parent and self._stored is not None:  # for a retry of the parent
-                    self._stored[step.id] = stored
+                copy = partial(stored._replace, duration_ms=0, cost=0)
+                for one in stored, *(copy(occurrence=n, check=c) for n, c in step.copies.items()):
+                    await self._backend.store_step(self._claim, one)
+                    if step.parent and self._stored is not None:  # for a retry of the parent
+                        self._stored[one.id] = one
+                has_failed = False
+                self._completed(step)
             elif step.cost:
                 await self._backend.book_spending(self._claim)
         finally:
             self._leave(step)
+            if has_failed:
+                step.failed_with = value_digest(step.call[1:])
+                (step.parent.failed if step.parent else self._failed).append(step)
+
+    def _completed(self, step: StepCall) -> None:
+        self._waits.completed(f"step {step.name}")
+        self._waits.emitters.discard(step.id)  # each step that begins searches them
 
     def _leave(self, step: StepCall) -> None:
         self._running.discard(step)
@@ -246,10 +290,9 @@ def _not_json(step: StepCall, why: str) -> InvalidInput:
 
 def _codec_of(fn: Any) -> type_codec.ResultCodec | None:
     """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
-    while isinstance(fn, partial):
-        fn = fn.func
-    fn = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
     try:
+        fn = inspect.unwrap(fn)
+        fn = fn if inspect.isroutine(fn) else inspect.unwrap(type(fn).__call__)
         hint = fn.__annotations__["return"]
         return _compile(hint, fn.__module__)
     except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
@@ -261,4 +304,8 @@ def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
     """Only the return type is resolved, since those of parameters may be unknown at run time."""
     holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
     hint = typing.get_type_hints(holder, include_extras=True)["result"]
+    if typing.get_origin(hint) in {Awaitable, Coroutine}:
+        hint = typing.get_args(hint)[-1]
+    if typing.get_origin(hint) in {typing.Union, UnionType}:  # SDKs write `Message | Stream`
+        hint = reduce(operator.or_, filter(type_codec.is_usable, typing.get_args(hint)))
     return None if type_codec.simple_schema(hint) else type_codec.compile_result("step", hint)
