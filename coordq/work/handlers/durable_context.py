@@ -388,7 +388,8 @@ class DurableContext:
         about = digest(value_digest(proposal), sorted(re.findall(r"[^][{},:]+", text.decode())))
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
-        return self._wait_until(wait)
+        answer = self._wait_until(wait)
+        return self._waits_of_run().must_be_awaited(key, answer) if self._is_awaited() else answer
 
     def wait_signal(
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""

@@ -423,10 +423,13 @@ async def untyped_model(ctx: Context) -> None:
 
 
 async def method_of_an_sdk(ctx: Context) -> None:
-    """Its annotation cannot be used, and the user cannot change it."""
+    """It returns a subclass of its annotation, which the user cannot change."""
 
-    def create() -> Draft | threading.Thread:
-        return write("a")
+    class Parsed(Draft):
+        parsed: int = 1
+
+    def create() -> Draft:
+        return Parsed(**dict(write("a")))
 
     await ctx.step("ask", create)
 
@@ -577,3 +580,22 @@ def test_steps_live_as_long_as_their_task(client: Client) -> None:
         assert [step.result for step in client.tasks.steps(handle.id)] == list(range(steps))
     with pytest.raises(TaskNotFound):
         client.tasks.steps(coordq.new_id())
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> None:
+    """One that is kept for later is no mistake."""
+
+    async def handler(ctx: Context) -> None:
+        later = ctx.wait_approval("read")
+        await ctx.step("prepare", pay, "prepare")
+        await later
+        ctx.wait_approval("delete")
+        await ctx.step("delete", pay, "delete")
+
+    handle = start(client, handler)
+    wait_until(lambda: client.tasks.approvals(handle.id), what="the request")
+    client.tasks.approve(handle.id)
+
+    assert failure(handle)[:2] == ("not-awaited", 1)
+    assert calls == ["prepare"]

@@ -57,6 +57,7 @@ FINAL_CODES: Final = (
     "inside-step",
     "no-blob-store",
     "no-durable-context",
+    "not-awaited",
     "question-cycle",
     "result-not-json",
     "spawn-key-reused",
