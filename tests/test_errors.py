@@ -125,6 +125,7 @@ EXPECTED = {
     "session-not-found": ("NotFound", 3),
     "ambiguous-key": ("InvalidInput", 2),
     "inside-step": ("InvalidInput", 2),
+    "not-awaited": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),
     "stale-claim": ("StaleClaim", 5),
     "stale-epoch": ("StaleEpoch", 5),

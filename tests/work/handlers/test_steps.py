@@ -422,18 +422,6 @@ async def untyped_model(ctx: Context) -> None:
     await ctx.step("ask", lambda: write("a"))
 
 
-async def method_of_an_sdk(ctx: Context) -> None:
-    """It returns a subclass of its annotation, which the user cannot change."""
-
-    class Parsed(Draft):
-        parsed: int = 1
-
-    def create() -> Draft:
-        return Parsed(**dict(write("a")))
-
-    await ctx.step("ask", create)
-
-
 async def approval_without_key(ctx: Context) -> None:
     """After a deploy it might answer another request."""
     await ctx.wait_approval()
@@ -470,7 +458,6 @@ async def large_proposal(ctx: Context) -> None:
         (same_key_across_checkpoints, "ambiguous-key", "before and after a checkpoint"),
         (wait_inside, "inside-step", "Call it in the handler"),
         (untyped_model, "result-not-json", "Annotate"),
-        (method_of_an_sdk, "result-not-json", "a function of your own"),
         (approval_without_key, "ambiguous-key", "needs a key"),
         (dead_child, "task-failed", ""),
         (rejection_in_a_branch, "rejected: spam", "spam"),
@@ -580,22 +567,3 @@ def test_steps_live_as_long_as_their_task(client: Client) -> None:
         assert [step.result for step in client.tasks.steps(handle.id)] == list(range(steps))
     with pytest.raises(TaskNotFound):
         client.tasks.steps(coordq.new_id())
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> None:
-    """One that is kept for later is no mistake."""
-
-    async def handler(ctx: Context) -> None:
-        later = ctx.wait_approval("read")
-        await ctx.step("prepare", pay, "prepare")
-        await later
-        ctx.wait_approval("delete")
-        await ctx.step("delete", pay, "delete")
-
-    handle = start(client, handler)
-    wait_until(lambda: client.tasks.approvals(handle.id), what="the request")
-    client.tasks.approve(handle.id)
-
-    assert failure(handle)[:2] == ("not-awaited", 1)
-    assert calls == ["prepare"]

@@ -1,0 +1,62 @@
+"""Mistakes of a first handler end its task before they do harm, and the error says what to do."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import BaseModel
+
+from coordq import Agent, Client, Context
+from coordq.errors import TaskFailed
+from coordq.testing import InProcessWorker
+from tests.waiting import wait_until
+
+
+class Message(BaseModel):
+    """What the method of an SDK says that it returns."""
+
+    text: str
+
+
+class ParsedMessage(Message):
+    """What it returns."""
+
+    parsed: int = 1
+
+
+def test_a_result_of_an_sdk_that_cannot_be_read_back(client: Client) -> None:
+    """The user cannot change its annotation, so the error has to offer another way."""
+    agent = Agent("newcomer")
+
+    def create() -> Message:
+        return ParsedMessage(text="hi")
+
+    @agent.task
+    async def ask(ctx: Context) -> None:
+        await ctx.step("ask", create)
+
+    with InProcessWorker(client, agent), pytest.raises(TaskFailed, match="a function of your own"):
+        ask.enqueue(client).result(30)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> None:
+    """One that is kept for later is no mistake."""
+    agent = Agent("newcomer")
+    done: list[str] = []
+
+    @agent.task
+    async def clean(ctx: Context) -> None:
+        later = ctx.wait_approval("read")
+        await ctx.step("prepare", done.append, "prepare")
+        await later
+        ctx.wait_approval("delete")
+        await ctx.step("delete", done.append, "delete")
+
+    with InProcessWorker(client, agent):
+        handle = clean.enqueue(client)
+        wait_until(lambda: client.tasks.approvals(handle.id), what="the request")
+        client.tasks.approve(handle.id)
+        with pytest.raises(TaskFailed, match="not-awaited"):
+            handle.result(30)
+
+    assert (handle.get().attempt, done) == (1, ["prepare"])
