@@ -28,8 +28,9 @@ from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.interfaces.metrics import definitions
-from coordq.work.tasks.model import NEXT, TERMINAL
+from coordq.work.tasks.model import TERMINAL
 from tests.lua_keys import LUA_KEYS
+from tests.work.tasks.transitions import NEXT
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("coordq", "docs", "lua", "scripts", "tests", "workers")

@@ -1,8 +1,7 @@
-"""What a task is, and which changes of state are possible.
+"""What a task is, and its states.
 
-`NEXT` says which event leads from which state to which. `lua/lib` carries the transitions out, and
-`tests/work/tasks/test_states.py` compares the two. Only the scripts write a task's record;
-lua/lib/record.lua describes its four lines.
+docs/guides/tasks.md shows which event leads from which state to which. Only the scripts write a
+task's record; lua/lib/record.lua describes its four lines.
 """
 
 from __future__ import annotations
@@ -54,58 +53,6 @@ _LETTERS: Final = {
 }
 BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
 TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
-
-NEXT: Final[dict[TaskState, dict[str, TaskState]]] = {
-    TaskState.WAITING: {
-        "unblock": TaskState.READY,
-        "delay": TaskState.SCHEDULED,
-        "wait": TaskState.SUSPENDED,
-        "skip": TaskState.CANCELLED,
-        "parent-failed": TaskState.CANCELLED,
-        "cancel": TaskState.CANCELLED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.SCHEDULED: {
-        "promote": TaskState.READY,
-        "elapse": TaskState.SUCCEEDED,
-        "requeue": TaskState.READY,
-        "cancel": TaskState.CANCELLED,
-        "expire": TaskState.FAILED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.READY: {
-        "claim": TaskState.RUNNING,
-        "cancel": TaskState.CANCELLED,
-        "expire": TaskState.FAILED,
-        "overrun": TaskState.FAILED,
-        "shed": TaskState.FAILED,
-    },
-    TaskState.RUNNING: {
-        "succeed": TaskState.SUCCEEDED,
-        "retry": TaskState.SCHEDULED,
-        "snooze": TaskState.SCHEDULED,
-        "release": TaskState.READY,
-        "crash": TaskState.READY,
-        "reclaim": TaskState.READY,
-        "suspend": TaskState.SUSPENDED,
-        "fail": TaskState.FAILED,
-        "poison": TaskState.FAILED,
-        "cancelled": TaskState.CANCELLED,
-    },
-    TaskState.SUSPENDED: {
-        "resume": TaskState.READY,
-        "approve": TaskState.SUCCEEDED,
-        "signal": TaskState.SUCCEEDED,
-        "reject": TaskState.FAILED,
-        "time-out": TaskState.FAILED,
-        "cancel": TaskState.CANCELLED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.SUCCEEDED: {"requeue": TaskState.READY},
-    TaskState.FAILED: {"requeue": TaskState.READY},
-    TaskState.CANCELLED: {"requeue": TaskState.READY},
-}
-"""State -> event -> next state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,10 @@ from coordq.errors import Conflict, CoordqError
 from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.calls.claim import Claim, read_claim
 from coordq.work.tasks.dead_letters.calls import requeue_tasks
-from coordq.work.tasks.model import BY_LETTER, NEXT, TERMINAL, TaskState
+from coordq.work.tasks.model import BY_LETTER, TERMINAL, TaskState
 from tests.work.flows.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient, task_request
+from tests.work.tasks.transitions import NEXT
 
 TRANSITIONS = [
     (state, event, after) for state, events in NEXT.items() for event, after in events.items()
