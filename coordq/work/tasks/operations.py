@@ -14,11 +14,12 @@ from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE, Call, blocking
+from coordq.engine.scan import scan_pairs
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls import approvals_and_signals, queries, steps
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
-from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.shards.api import enqueue_one
 
 MakeCall = Callable[..., Call[EnqueueResult]]
@@ -111,10 +112,16 @@ async def get_steps(engine: AsyncEngine, task_id: str) -> list[steps.StoredStep]
 
 async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:
     """Reads the ids of a task's children, sorted by their keys. Raises TaskNotFound."""
-    cursor, found = await engine.run(steps.get_children(task_id, b"0"))
-    while cursor != b"0":
-        cursor, page = await engine.run(steps.get_children(task_id, cursor))
-        found |= page
+    shard = shard_of(task_id)
+    root = keys.root(engine.namespace, shard)
+    fields = await scan_pairs(engine, shard, "HSCAN", keys.spawned(root, task_id))
+    if not await engine.execute(shard, "EXISTS", keys.task(root, task_id)):
+        raise task_not_found(task_id)
+    found = {  # the fields of children are `k:<key>`, with `<digest> <id>`
+        field.removeprefix("k:"): value.decode(errors="replace").rpartition(" ")[2]
+        for field, value in fields.items()
+        if field.startswith("k:")
+    }
     return {key: found[key] for key in sorted(found, key=lambda key: (len(key), key))}
 
 

@@ -25,7 +25,6 @@ from tests.work.handlers.waits.wait_helpers import (
     wait_result,
 )
 from tests.work.shard_client import ShardClient
-from tests.work.tasks.retention.spawn_helpers import spawn_call
 
 
 @case
@@ -180,18 +179,6 @@ def get_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert page == ([STEP], False)
 
     return steps.get_steps(held.id, 0), check
-
-
-@case
-def get_children(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """Reading has no effect."""
-    parent = shard.claim_by_id(shard.enqueue())
-    child = shard.run(spawn_call(parent))
-
-    def check(page: Any) -> None:
-        assert page == (b"0", {"child": child.id})
-
-    return steps.get_children(parent.id, b"0"), check
 
 
 @case

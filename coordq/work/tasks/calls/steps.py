@@ -1,4 +1,4 @@
-"""Calls that store and read the steps of a task, and list its children."""
+"""Calls that store and read the steps of a task."""
 
 from __future__ import annotations
 
@@ -95,16 +95,3 @@ def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
         return steps, reply[0] == 1
 
     return Call("tasks/get_steps", shard_of(task_id), (task_id, skip), read)
-
-
-def get_children(task_id: str, cursor: bytes) -> Call[tuple[bytes, dict[str, str]]]:
-    """Read the next cursor, b"0" at both ends, and a page of the ids of children by their keys."""
-
-    def read(reply: Any) -> tuple[bytes, dict[str, str]]:
-        if not reply:
-            raise task_not_found(task_id)
-        texts = [text.decode(errors="replace") for text in reply[1]]
-        pairs = zip(texts[::2], texts[1::2], strict=True)
-        return reply[0], {field[2:]: value.rpartition(" ")[2] for field, value in pairs}
-
-    return Call("tasks/get_children", shard_of(task_id), (task_id, cursor), read)

@@ -20,7 +20,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed
-from coordq.work.tasks.calls.steps import get_children
+from coordq.work.tasks.operations import get_children
 from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_output
 
 POSITIONS_PER_CALL: Final = 100
@@ -52,11 +52,7 @@ class OutputWatcher:
     async def children(self, task_id: str) -> Iterable[str]:
         """Returns the ids of a task's children, without opening another connection."""
         async with self._reading:
-            cursor, found = await self._engine.run(get_children(task_id, b"0"))
-            while cursor != b"0":
-                cursor, page = await self._engine.run(get_children(task_id, cursor))
-                found |= page
-        return found.values()
+            return (await get_children(self._engine, task_id)).values()
 
     def _read_soon(self, positions: Iterable[OutputPosition]) -> None:
         self._due.update(dict.fromkeys(positions))
