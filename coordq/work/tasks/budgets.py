@@ -9,6 +9,7 @@ from contextlib import suppress
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.scan import scan_pairs
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
 from coordq.work.tasks.calls.budgets import Budget, update_budget
@@ -42,16 +43,17 @@ async def set_budget(engine: AsyncEngine, task: Task, cap: float) -> None:
 
 
 async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Task]:
-    """All descendants that can run again need the task with the budget, see lua/lib/spawn.lua."""
-    shard, cursor, found = shard_of(task_id), None, {}
+    """Reads the dead letters that count against a task's budget.
+
+    Every descendant that can run again needs the task with the budget, see lua/lib/spawn.lua.
+    """
+    shard, found = shard_of(task_id), {}
     key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
-    while cursor != b"0":
-        cursor, page = await engine.execute(shard, "ZSCAN", key, cursor or 0)
-        for member in page[::2]:
-            with suppress(TaskNotFound):
-                task = (await engine.run(get_task(member.decode()))).task
-                if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
-                    found[task.id] = task
+    for member in await scan_pairs(engine, shard, "ZSCAN", key):
+        with suppress(TaskNotFound):
+            task = (await engine.run(get_task(member))).task
+            if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
+                found[task.id] = task
     return found
 
 

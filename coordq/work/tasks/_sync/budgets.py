@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from coordq.base.ids import shard_of
 from coordq.engine import keys
+from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
@@ -41,16 +42,17 @@ def set_budget(engine: Engine, task: Task, cap: float) -> None:
 
 
 def _failed_descendants(engine: Engine, task_id: str) -> dict[str, Task]:
-    """All descendants that can run again need the task with the budget, see lua/lib/spawn.lua."""
-    shard, cursor, found = shard_of(task_id), None, {}
+    """Reads the dead letters that count against a task's budget.
+
+    Every descendant that can run again needs the task with the budget, see lua/lib/spawn.lua.
+    """
+    shard, found = shard_of(task_id), {}
     key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
-    while cursor != b"0":
-        cursor, page = engine.execute(shard, "ZSCAN", key, cursor or 0)
-        for member in page[::2]:
-            with suppress(TaskNotFound):
-                task = (engine.run(get_task(member.decode()))).task
-                if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
-                    found[task.id] = task
+    for member in scan_pairs(engine, shard, "ZSCAN", key):
+        with suppress(TaskNotFound):
+            task = (engine.run(get_task(member))).task
+            if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
+                found[task.id] = task
     return found
 
 
