@@ -25,7 +25,6 @@ from coordq.errors import (
     BlobStoreUnavailable,
     BudgetExceeded,
     CoordqError,
-    InvalidOption,
     RedisUnreachable,
     StaleClaim,
     TaskCancelled,
@@ -173,29 +172,18 @@ class ContextBackend:
             return task_id
         name, args, options = _task_without_flow(child)
         options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
+        delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
+        order = self._task_builder.build(name, args, options, near=claim.id)
+        if not child.after:
+            task_id = child_id(claim.id, child.key, shard_of(order.id))
+        template = order.template.for_child_of(claim.id, claim.spec)
+        order = await blobs.store_args(self._engine, order._replace(id=task_id, template=template))
         if child.after:
             from coordq.work.worker.executor.flow_calls import add_waiting_task
 
-            delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
-            order = self._task_builder.build(name, args, options, near=claim.id)
-            if order.template.spec.unique:
-                raise InvalidOption(
-                    "unique= cannot be combined with after=: a task that waits holds no unique "
-                    "key. Call ctx.wait_for first, and then spawn.",
-                    option="unique",
-                )
-            template = order.template.for_child_of(claim.id, claim.spec)
-            order = order._replace(id=task_id, template=template)
-            order = await blobs.store_args(self._engine, order)
-            call = add_waiting_task(order, child, delay_ms=delay_ms)
+            call = add_waiting_task(order, child, delay_ms=math.ceil(delay_s * 1000))
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
-        order = self._task_builder.build(name, args, options, near=claim.id)
-        task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(
-            id=task_id, template=order.template.for_child_of(claim.id, claim.spec)
-        )
-        order = await blobs.store_args(self._engine, order)
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first

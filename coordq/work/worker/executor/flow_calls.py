@@ -9,6 +9,7 @@ from typing import Any
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+from coordq.errors import InvalidOption
 from coordq.work.flows.calls import add_dependent_task, add_tasks
 from coordq.work.flows.model import Edge, PlannedStep
 from coordq.work.flows.task_validation import CheckedTaskBuilder
@@ -26,6 +27,12 @@ async def add_step(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id
 
 def add_waiting_task(order: TaskRequest, child: SpawnRequest, *, delay_ms: int) -> Call[Any]:
     """The call that adds a child without a flow, which waits for the tasks in `child.after`."""
+    if order.template.spec.unique:
+        raise InvalidOption(
+            "unique= cannot be combined with after=: a task that waits holds no unique key. Call "
+            "ctx.wait_for first, and then spawn.",
+            option="unique",
+        )
     return add_dependent_task(order, _edges(child), delay_ms=delay_ms)
 
 
