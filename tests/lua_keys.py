@@ -155,6 +155,9 @@ LUA_KEYS = {
     ),
     "memory:hot": "Hot memory entries: ZSET, score = when they expire, in milliseconds.",
     "memory:nonces": "Recent calls to the memory, so that a repeat has no effect: ZSET, capped.",
+    "memory:plan-snapshots": (
+        'The snapshots of plans in the memory: ZSET of "<entry> <plan> <bytes>" in order, capped.'
+    ),
     "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
     "meta": "The layout of the namespace: HASH, shard 0 only.",
     "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua.",
@@ -175,6 +178,9 @@ LUA_KEYS = {
     ),
     "plan-deleted:<plan_id>": (
         "Marks a plan as deleted, so that no replica restores it: STRING, expires."
+    ),
+    "plan-item-removed:<incarnation>:<item>": (
+        "Says that an item which had a run was removed from its plan: STRING, expires after a day."
     ),
     "plan-old-conflict-ids:<name>": (
         "The conflicts that were reported in the generation before: SET."

@@ -43,11 +43,6 @@ def memory_merged(root: str) -> str:
     return f"{root}memory:merged"
 
 
-def memory_plan_snapshots(root: str) -> str:
-    """The snapshots of plans in the memory: ZSET of "<entry> <plan> <bytes>" in order, capped."""
-    return f"{root}memory:plan-snapshots"
-
-
 def memory_moving(root: str) -> str:
     """A client is making warm memory entries cold: STRING, expires."""
     return f"{root}memory:moving"

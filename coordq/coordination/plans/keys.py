@@ -33,11 +33,6 @@ def plan_starts(root: str, name: str) -> str:
     return f"{root}plan-starts:{name}"
 
 
-def plan_item_removed(root: str, incarnation: str, item: str) -> str:
-    """Says that an item which had a run was removed from its plan: STRING, expires after a day."""
-    return f"{root}plan-item-removed:{incarnation}:{item}"
-
-
 def plan_refreshed(root: str, name: str) -> str:
     """Says that a replica has just followed the runs of a plan: STRING, expires."""
     return f"{root}plan-refreshed:{name}"

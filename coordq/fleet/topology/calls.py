@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields
@@ -12,9 +12,6 @@ from coordq.base.wording import one_line
 from coordq.engine.call import Call
 from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.model import Topology, load_topology
-
-HISTORY_MAX: Final = 32
-"""Versions that are kept; lua/lib/topology.lua removes older ones."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-A = TypeVar("A")
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Options of a single task, not of all tasks with one name.

@@ -13,7 +13,6 @@ import coordq
 from benchmarks.state import end_to_end
 from coordq import Client
 from coordq.base.ids import new_id
-from coordq.coordination.memory.keys import memory_plan_snapshots
 from coordq.coordination.plans.services import PlanSnapshotter
 from coordq.engine import agent_keys, keys
 from coordq.interfaces.cli.root import cli
@@ -165,7 +164,7 @@ def test_snapshots_that_are_taken_at_once_stay_within_the_limit(client: Client) 
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(take, range(120)))
 
-    key = memory_plan_snapshots(keys.root(client.namespace, 0))
+    key = f"{keys.root(client.namespace, 0)}memory:plan-snapshots"
     flat = client.engine.execute(0, "ZRANGE", key, 0, -1, "WITHSCORES")
     found = {one.id for one in client.memory.plan_snapshots("busy", limit=100)}
     assert {row.split()[0].decode() for row in flat[::2]} == found

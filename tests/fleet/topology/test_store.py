@@ -17,6 +17,9 @@ from coordq.fleet.topology.model import Topology
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
+HISTORY_MAX = 32
+"""As in lua/lib/topology.lua."""
+
 
 def mesh(*names: str) -> Topology:
     """A mesh of these agents."""
@@ -112,11 +115,11 @@ def test_a_late_repetition_does_not_undo_newer_versions(shard: ShardClient) -> N
 
 def test_the_history_is_limited(shard: ShardClient) -> None:
     """Also that of an adaptive fleet."""
-    for number in range(calls.HISTORY_MAX + 5):
+    for number in range(HISTORY_MAX + 5):
         shard.run(calls.set_topology(mesh(f"a{number}"), by="ada"))
 
-    assert shard.execute("LLEN", shard.key("topology:past")) == calls.HISTORY_MAX
-    assert shard.run(calls.get_history())[0].version == calls.HISTORY_MAX + 5
+    assert shard.execute("LLEN", shard.key("topology:past")) == HISTORY_MAX
+    assert shard.run(calls.get_history())[0].version == HISTORY_MAX + 5
 
 
 def test_a_known_version_is_not_sent_again(shard: ShardClient) -> None:
