@@ -16,8 +16,6 @@ from coordq.errors import InvalidInput
 class Occurrences:
     """Counts the calls of a handler, or those inside one step."""
 
-    __slots__ = ("_counts",)
-
     def __init__(self) -> None:
         self._counts: dict[str, tuple[int, object]] = {}
 

@@ -60,9 +60,6 @@ class SavedState(JSONFields):
     """The ids of the steps that have emitted, and "" if the handler has."""
 
 
-_EMPTY: Final = SavedState()
-
-
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     """Read the fields of HASH checkpoint:<id>. Raises ValueError when they are invalid."""
     came = {
@@ -87,24 +84,8 @@ def dump_checkpoint(task: str, state: Any) -> bytes:
 class Waits:
     """What one run knows of earlier runs, and the calls that it has made itself."""
 
-    __slots__ = (
-        "_before_checkpoint",
-        "_chunks_before_checkpoint",
-        "_completed",
-        "_occurrences",
-        "_published",
-        "_saved",
-        "_state_digest",
-        "branches",
-        "chunks",
-        "emitters",
-        "state",
-        "state_was_read",
-        "suspended_by",
-    )
-
     def __init__(self, saved_state: SavedState | None = None) -> None:
-        self._saved = saved_state or _EMPTY
+        self._saved = saved_state or SavedState()
         self._occurrences = Occurrences()
         self._before_checkpoint = set(self._saved.completed)
         self._completed: set[str] = set()
