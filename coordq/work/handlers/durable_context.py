@@ -8,7 +8,6 @@ no slot meanwhile, and then runs again from its start, on any worker.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -335,7 +334,7 @@ class DurableContext:
         """
         single = isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable)
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
-        wait = self._wait("wait_for", key, timeout=timeout, about=_digest(ids))
+        wait = self._wait("wait_for", key, timeout=timeout, about=value_digest(sorted(ids)))
 
         async def results(backend: ContextBackendProtocol) -> Any:
             if self._waits_of_run().has_result(wait.id):
@@ -535,10 +534,6 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
             advice = f"use {similar!r}" if similar else f"for arguments {usage}"
             advice = INSTEAD_OF.get(name, advice)
             raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
-
-
-def _digest(ids: Sequence[str]) -> str:
-    return hashlib.blake2b("".join(sorted(ids)).encode(), digest_size=8).hexdigest()
 
 
 def _id_of(task: Any) -> str:

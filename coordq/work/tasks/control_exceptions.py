@@ -7,7 +7,6 @@ waits for has not happened yet.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -96,7 +95,6 @@ class Suspended(BaseException):
         kind: str,
         key: str,
         *,
-        ids: Sequence[str] = (),
         name: str = "",
         timeout: float | timedelta | None = None,
         subject: str = "",
@@ -113,7 +111,7 @@ class Suspended(BaseException):
         """Its result is stored under this, see `work/handlers/wait_state.py`."""
         self.proposal = "null"
         """Of an approval, as JSON."""
-        self.ids = tuple(ids)
+        self.ids: tuple[str, ...] = ()
         self.name = name
         """Of a signal."""
         self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)

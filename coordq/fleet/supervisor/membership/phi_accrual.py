@@ -20,8 +20,6 @@ import math
 from collections import deque
 from typing import Final
 
-SUSPECT_PHI: Final = 8.0
-DEAD_PHI: Final = 12.0
 SUSPECT_BEATS: Final = (2.0, 3.5)
 """A worker is not suspected before the first of these intervals of silence, and always after the
 second."""

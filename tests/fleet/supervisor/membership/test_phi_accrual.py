@@ -10,11 +10,9 @@ from hypothesis import strategies as st
 
 from coordq.fleet.supervisor.membership.phi_accrual import (
     DEAD_BEATS,
-    DEAD_PHI,
     HALF_LIFE_MS,
     PHI_MAX,
     SUSPECT_BEATS,
-    SUSPECT_PHI,
     WINDOW,
     FlapDamper,
     HeartbeatHistory,
@@ -56,8 +54,8 @@ def test_between_the_bounds_phi_decides() -> None:
     """The limits are where phi reaches 8 and 12."""
     history = after(HeartbeatHistory(1000), *([650, 1350] * 20))
 
-    assert history.phi(history.suspect_ms) == pytest.approx(SUSPECT_PHI, abs=0.01)
-    assert history.phi(history.dead_ms) == pytest.approx(DEAD_PHI, abs=0.01)
+    assert history.phi(history.suspect_ms) == pytest.approx(8, abs=0.01)
+    assert history.phi(history.dead_ms) == pytest.approx(12, abs=0.01)
 
 
 def test_phi_is_as_in_the_paper() -> None:
