@@ -522,6 +522,15 @@ def invalid_time(option: str, message: str) -> InvalidOption:
     return InvalidOption(message, code="invalid-time", option=option)
 
 
+def too_large(what: str, size: int, most: int) -> PayloadTooLarge:
+    """The error for a value of `size` bytes where `most` are allowed. what: names the value."""
+    return PayloadTooLarge(
+        f"{what}: {size:,} bytes as JSON, but {most:,} are allowed. Store the data elsewhere and "
+        "pass where it is.",
+        size=size,
+    )
+
+
 def is_error(error: object, *kinds: str | type[BaseException]) -> bool:
     """Whether an error has one of these codes, or is an instance of one of these classes."""
     code = error.code if isinstance(error, CoordqError) else None

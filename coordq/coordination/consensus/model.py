@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
-from coordq.errors import InvalidInput, OutcomeUnknown, PayloadTooLarge, UnrecognizedData
+from coordq.errors import InvalidInput, OutcomeUnknown, PayloadTooLarge, UnrecognizedData, too_large
 
 WRITE_ID_BYTES: Final = 8
 KEPT_WRITE_IDS: Final = 64
@@ -112,11 +112,7 @@ def encode_value(value: Any, *, what: str = "The value") -> bytes:
             code="invalid-value",
         ) from None
     if len(encoded) > JSON_BYTES_MAX:
-        raise PayloadTooLarge(
-            f"{what} takes {len(encoded):,} bytes as JSON; {JSON_BYTES_MAX:,} are allowed. "
-            "Store the data elsewhere and write where it is.",
-            size=len(encoded),
-        )
+        raise too_large(what, len(encoded), JSON_BYTES_MAX)
     if is_changed:
         raise InvalidInput(
             f"{what} would not read back as it is. Use lists for tuples, and text for dict keys.",

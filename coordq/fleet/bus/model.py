@@ -24,9 +24,9 @@ from coordq.base.names import TRACEPARENT
 from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
 from coordq.errors import (
     InvalidInput,
-    PayloadTooLarge,
     invalid_message,
     invalid_time,
+    too_large,
 )
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import LANES
@@ -339,11 +339,7 @@ def dump(body: Any, *, compress: bool = False) -> bytes:
         why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
         raise _invalid(why) from error
     if len(text) > BODY_MAX:
-        raise PayloadTooLarge(
-            f"The body takes {len(text):,} bytes as JSON; {BODY_MAX:,} are allowed. Store the data "
-            "elsewhere and send its address.",
-            size=len(text),
-        )
+        raise too_large("The body", len(text), BODY_MAX)
     if compress and len(text) >= COMPRESS_FROM:
         compressed = PACKED + zlib.compress(text, 1)
         return compressed if len(compressed) < len(text) else text

@@ -17,6 +17,7 @@ from coordq.errors import (
     PayloadTooLarge,
     StaleClaim,
     invalid_time,
+    too_large,
 )
 from coordq.work.claims.calls import Claimant
 from coordq.work.tasks.blobs.model import VALUE_MAX
@@ -63,11 +64,7 @@ def dump_result(claim: Claim, result: Any) -> bytes:
     try:
         return dump_args(claim.name, {"result": result}, VALUE_MAX).removeprefix(b'{"result":')[:-1]
     except PayloadTooLarge as error:
-        raise PayloadTooLarge(
-            f"The result of task {claim.id} takes more than {VALUE_MAX:,} bytes as JSON. Store "
-            "the data elsewhere and return where it is.",
-            **error.facts,
-        ) from error
+        raise too_large(f"The result of task {claim.id}", error.facts["size"], VALUE_MAX) from error
     except InvalidArguments as error:
         why = str(error).partition(": ")[2]
         raise InvalidInput(

@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from pydantic_core import to_json
 
 from coordq.base.ids import new_id
-from coordq.errors import PayloadTooLarge
+from coordq.errors import too_large
 from coordq.work.flows.model import (
     CALLBACKS_MAX,
     EDGES_INTO_MAX,
@@ -213,11 +213,8 @@ class FlowCompiler:
         text = to_json(added)
         args = text if spec.args == b"{}" else spec.args[:-1] + b"," + text[1:]
         if len(args) > VALUE_MAX:
-            raise PayloadTooLarge(
-                f"flow {self.flow!r}, {spec.step.key!r}: its arguments take {len(args):,} bytes; "
-                f"{VALUE_MAX:,} are allowed.",
-                size=len(args),
-            )
+            what = f"The arguments of {spec.step.key!r} in flow {self.flow!r}"
+            raise too_large(what, len(args), VALUE_MAX)
         return args
 
     def _refs(self, spec: StepSpec, inputs: Mapping[str, Value]) -> dict[str, Any]:

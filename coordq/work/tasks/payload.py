@@ -10,7 +10,7 @@ from typing import Any, Final
 from pydantic_core import to_json
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
-from coordq.errors import InvalidArguments, PayloadTooLarge
+from coordq.errors import InvalidArguments, too_large
 from coordq.work.tasks.blobs.model import INLINE_MAX
 
 PAYLOAD_MAX: Final = INLINE_MAX
@@ -39,11 +39,7 @@ def dump_args(name: str, args: Any, size_max: int = PAYLOAD_MAX) -> bytes:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise _refused(name, _reason(error)) from error
     if len(text) > size_max:
-        raise PayloadTooLarge(
-            f"The arguments of task {name!r} take {len(text):,} bytes as JSON; {size_max:,} are "
-            "allowed. Store the data elsewhere and pass where it is.",
-            size=len(text),
-        )
+        raise too_large(f"The arguments of task {name!r}", len(text), size_max)
     if len(text) > DIGITS_MAX and has_long_number(text):
         _read_back(name, text)
     return text

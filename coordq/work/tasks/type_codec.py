@@ -20,7 +20,7 @@ from types import NoneType, UnionType
 from typing import Any, Final
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
-from coordq.errors import InvalidInput, PayloadTooLarge, invalid_agent
+from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.tasks.payload import DEPTH_MAX
 from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 
@@ -162,11 +162,7 @@ def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> by
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidInput(f"{what} cannot be sent as JSON: {first_line(error)}.") from error
     if len(body) > size_max:
-        raise PayloadTooLarge(
-            f"{what} takes {len(body):,} bytes as JSON; {size_max:,} are allowed. Store the data "
-            "elsewhere and send where it is.",
-            size=len(body),
-        )
+        raise too_large(what, len(body), size_max)
     return body
 
 

@@ -367,7 +367,7 @@ class Executor:
         body = run.handler.dump_result(value)
         most = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
         if len(body) > most:
-            raise outcomes.too_large(run.handler, len(body), most)
+            raise outcomes.result_too_large(run.handler, len(body), most)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     def _context(

@@ -176,7 +176,7 @@ def _final_reason(error: BaseException) -> str:
     return error.code if is_final or is_error(error, *FINAL_CODES) else ""
 
 
-def too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
+def result_too_large(handler: Handler, size: int, most: int) -> PayloadTooLarge:
     """The error for a result of `size` bytes where `most` are allowed."""
     advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
     if handler.handles_messages or most == VALUE_MAX:

@@ -19,7 +19,7 @@ from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.sync_concurrency import run_in_thread, sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge
+from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
 from coordq.work.tasks.blobs.model import (
     INLINE_MAX,
     MARK,
@@ -55,11 +55,7 @@ def store(engine: Engine, task_id: str, body: bytes, what: str, *, wait_s: float
     if len(body) <= INLINE_MAX:
         return body
     if len(body) > VALUE_MAX:
-        raise PayloadTooLarge(
-            f"{what}: {len(body):,} bytes as JSON, but {VALUE_MAX:,} are allowed. Store the data "
-            "elsewhere and pass where it is.",
-            size=len(body),
-        )
+        raise too_large(what, len(body), VALUE_MAX)
     if not features.load_part("has_blob_store")(engine.address):
         raise PayloadTooLarge(
             f"{what}: {len(body):,} bytes as JSON, but {INLINE_MAX:,} are allowed in Redis. Set "
