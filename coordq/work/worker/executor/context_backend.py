@@ -12,6 +12,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
@@ -113,29 +114,17 @@ class ContextBackend:
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         """Store a step, after an outage if need be. If the claim is lost, stop the run."""
-        while True:
-            try:
-                what = f"The result of step {step.key!r}"
-                step = step._replace(
-                    body=await blobs.store(self._engine, claim.id, step.body, what)
-                )
-                if await self.spending.book(claim, step):
-                    return
-                await self._lost(claim)
-            except (RedisUnreachable, BlobStoreUnavailable):  # or the step would be paid again
-                await asyncio.sleep(OUTAGE_PAUSE_S)
+        what = f"The result of step {step.key!r}"
+        body = await _outlast_outage(blobs.store, self._engine, claim.id, step.body, what)
+        if not await _outlast_outage(self.spending.book, claim, step._replace(body=body)):
+            await self._lost(claim)
 
     async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
         """Store a chunk, after an outage if need be. If the claim is lost, stop the run."""
         from coordq.work.tasks.output.calls import emit
 
-        while True:
-            try:
-                if await self._engine.run(emit(claim.key, serial, step, index, chunk)):
-                    return
-                await self._lost(claim)
-            except RedisUnreachable:  # or the step that emits would fail
-                await asyncio.sleep(OUTAGE_PAUSE_S)
+        if not await _outlast_outage(self._engine.run, emit(claim.key, serial, step, index, chunk)):
+            await self._lost(claim)
 
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancel what a suspended handler still awaits beside the caller."""
@@ -264,6 +253,14 @@ class ContextBackend:
         self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
+
+
+async def _outlast_outage(send: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+    """Repeat a call until it is answered. An error would make the step run, and be paid, again."""
+    while True:
+        with suppress(RedisUnreachable, BlobStoreUnavailable):
+            return await send(*args)
+        await asyncio.sleep(OUTAGE_PAUSE_S)
 
 
 def _queue_of(child: SpawnRequest) -> object:
