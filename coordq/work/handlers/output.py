@@ -23,7 +23,10 @@ class OutputWriter:
         self._counts: dict[str, int] = {}
 
     async def write(self, step: str, chunk: bytes) -> None:
-        """Sends the next chunk of a step, or of the handler for "". b"" drops all later ones."""
+        """Sends the next chunk of a step; the step "" is the handler itself.
+
+        An empty chunk sends nothing, but drops what earlier runs have emitted from here on.
+        """
         async with self._lock:
             index = self._counts.get(step, 0) if step else self._waits.next_chunk()
             self._serial += 1

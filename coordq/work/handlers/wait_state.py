@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 STATE: Final = "state"
 WAIT: Final = "w:"
 REPLAYED: Final = "_replayed"
-"""An attribute of errors that each later attempt would get too, such as those of waits."""
+"""An attribute that marks an error as final, since every later attempt would get it too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class SavedState(JSONFields):
     completed: Sequence[str] = ()
     """Hashes of the subjects of the steps, waits and spawns that came before the checkpoint."""
     round: int = 0
-    """Of a callback: differs for each end of its flow, and is 0 for the first."""
+    """For a callback, a number that differs for each end of its flow, and is 0 for the first."""
     chunks: int = 0
     """How many chunks the handler had emitted outside steps before the checkpoint."""
     emitters: Sequence[str] = ()
@@ -62,15 +62,21 @@ class SavedState(JSONFields):
 
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     """Read the fields of HASH checkpoint:<id>. Raises ValueError when they are invalid."""
-    came = {
+    results = {
         name.removeprefix(WAIT): read_json(text)
         for name, text in fields.items()
         if name.startswith(WAIT)
     }
-    state, hashes, chunks, *_ = *fields.get(STATE, b"null").split(b"\n"), b"", b""
-    completed, flow_end = hashes.decode().split(), int(fields.get("round", 0))
-    emitters = [str(read_json(name[2:])) for name in fields if name.startswith("o:")]
-    return SavedState(read_json(state), came, completed, flow_end, int(chunks or 0), emitters)
+    # see `Waits.with_completed`, which leaves out empty lines at the end
+    state, hashes, chunks, *_ = (fields.get(STATE, b"null") + b"\n\n").split(b"\n")
+    return SavedState(
+        state=read_json(state),
+        results=results,
+        completed=hashes.decode().split(),
+        round=int(fields.get("round", 0)),
+        chunks=int(chunks or 0),
+        emitters=[str(read_json(name[2:])) for name in fields if name.startswith("o:")],
+    )
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
@@ -146,7 +152,7 @@ class Waits:
         self._completed.add(subject)
 
     def with_completed(self, state: bytes) -> bytes:
-        """A checkpoint as it is stored: two more lines have the calls and chunks before it."""
+        """A checkpoint as it is stored: the state, the calls before it, and the chunks' count."""
         self._before_checkpoint.update(map(_hash, self._completed))
         self._completed.clear()
         chunks = self._chunks_before_checkpoint = self.next_chunk()

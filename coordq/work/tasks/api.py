@@ -311,7 +311,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         )
 
     async def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
-        """Returns the steps that a task has completed, in that order. See `get` for the rest."""
+        """Returns the steps that a task has completed, in the order of their completion.
+
+        `load_blobs` and the errors are those of `get`.
+        """
         stored = await operations.get_steps(self._engine, queries.check_task_id(task_id))
         if not load_blobs:
             return [one.record(one.body) for one in stored]
@@ -515,7 +518,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     # -- approvals and signals -----------------------------------------------------------------
 
     async def approvals(self, task_id: str = "") -> builtins.list[ApprovalRequest]:
-        """Returns the approvals that tasks wait for, oldest first; or that of one task, if any."""
+        """Returns the pending approvals, oldest first. With `task_id`, only that of this task."""
         return await operations.list_approvals(self._engine, task_id)
 
     async def approve(

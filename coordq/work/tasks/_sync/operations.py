@@ -126,13 +126,15 @@ def get_children(engine: Engine, task_id: str) -> dict[str, str]:
 
 def list_approvals(engine: Engine, task_id: str) -> list[approvals_and_signals.ApprovalRequest]:
     """Reads the pending approvals of one task, or of all for "", oldest first."""
-    only = task_id != "" and f"[{queries.check_task_id(task_id)}"
+    if task_id != "":
+        bound = f"[{queries.check_task_id(task_id)}"
+        call = approvals_and_signals.list_approvals(shard_of(task_id), bound, bound)
+        return (engine.run(call))[1]
     found = []
-    for shard in [shard_of(task_id)] if only else range(engine.shards):
-        first = only or "-"
-        while first != "(":
-            call = approvals_and_signals.list_approvals(shard, first, only or "+")
-            after, page = engine.run(call)
+    for shard in range(engine.shards):
+        first = "-"
+        while first:
+            after, page = engine.run(approvals_and_signals.list_approvals(shard, first, "+"))
             found += page
-            first = f"({after}"
+            first = f"({after}" if after else ""
     return sorted(found, key=lambda one: one.since_ms)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 HOLD_S: Final = 3600
-"""For so long a blob waits for its task to be created."""
+"""How long a new blob is kept although its task has not been created yet."""
 SWEEP_PAGE: Final = 100
 PAUSE_MAX_S: Final = 5.0
 _log = logging.getLogger("coordq.blobs")

@@ -17,7 +17,7 @@ from coordq.errors import InvalidSetting
 
 T = TypeVar("T")
 S3_RETRIES: Final[Any] = {"max_retries": 1, "retry_timeout": timedelta(seconds=5)}
-"""Few, because the callers repeat."""
+"""obstore retries only once, because the callers repeat a failed request themselves."""
 
 
 class FolderStore:

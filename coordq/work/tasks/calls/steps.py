@@ -15,7 +15,7 @@ from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.model import task_not_found
 
 STEPS_MAX: Final = 10_000
-"""Of one task: each of its runs reads them all."""
+"""How many steps a task may have. Each of its runs reads them all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class StepRecord(JSONFields):
     """A step that a task has completed."""
 
     key: str
-    """That of a step inside another one is `<outer key>#<occurrence>/<key>`."""
+    """The key of the step. Inside another step it is `<outer key>#<occurrence>/<key>`."""
     occurrence: int
     """Its number among the steps with this key, from 1."""
     attempt: int
@@ -32,7 +32,7 @@ class StepRecord(JSONFields):
     cost: float
     """What it reported with `ctx.spend`."""
     result: Any
-    """As plain JSON."""
+    """What its function returned, as plain JSON."""
 
 
 class StoredStep(NamedTuple):

@@ -9,7 +9,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.work.tasks.model import TaskState
 
 CHUNK_MAX: Final = 64 * 1024
-"""Bytes of JSON."""
+"""Bytes of JSON that one chunk may take."""
 OUTPUT_MAX: Final = 8 * 1024 * 1024
 """Bytes that are kept of one task's output."""
 
@@ -24,9 +24,9 @@ class OutputItem(JSONFields):
     """Pass it as `after` to continue after this item."""
     task_id: str
     step: str = ""
-    """`<key>#<occurrence>`, or "" outside steps."""
+    """The step that emitted it, as `<key>#<occurrence>`, or "" outside steps."""
     index: int = 0
     """The number of the chunk within its step, from 0."""
     chunk: Any = None
     state: TaskState | None = None
-    """Of the end: whether the task has succeeded, failed or was cancelled."""
+    """In the last item, whether the task has succeeded, failed or was cancelled."""

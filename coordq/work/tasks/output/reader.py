@@ -16,16 +16,15 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.loop_local import LoopLocal
 from coordq.errors import InvalidInput, NotFound, UnrecognizedData
-from coordq.work.tasks.model import TaskState, task_not_found
+from coordq.work.tasks.model import BY_LETTER, task_not_found
 from coordq.work.tasks.output.calls import OutputPosition
 from coordq.work.tasks.output.model import OutputItem
 from coordq.work.tasks.output.watcher import NextPage, OutputWatcher
 
 Watchers = list[LoopLocal[OutputWatcher]]
-"""By shard."""
+"""One watcher for each shard."""
 _TAIL: Final = 8
 _CURSOR: Final = re.compile(r"\w{8}\d{1,12}(\.\w{8}\d{1,12})*", re.ASCII)
-_ENDS: Final = {"s": TaskState.SUCCEEDED, "f": TaskState.FAILED, "c": TaskState.CANCELLED}
 
 
 class OutputReader:
@@ -105,7 +104,7 @@ class OutputReader:
             has_existed = one.read or self._tasks[self._parents[one.task_id]].state == "s"
             if one.state == "missing" and has_existed:
                 raise _lost(one.task_id)
-        state = _ENDS[self._tasks[self._root].state]
+        state = BY_LETTER[self._tasks[self._root].state]
         return OutputItem("end", self._cursor_text(), self._root, state=state)
 
     def _cursor_text(self) -> str:

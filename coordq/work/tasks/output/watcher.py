@@ -28,7 +28,7 @@ NextPage = asyncio.Future[OutputPage | Exception]
 
 
 class OutputWatcher:
-    """Serves one event loop. It has its own engine, as that of a sync client would block."""
+    """Serves the readers on one event loop. It has its own engine, since a sync one would block."""
 
     def __init__(self, address: RedisURL, timeout_s: float | None, shard: int) -> None:
         self._engine = AsyncEngine(address, redis_timeout_s=timeout_s, name="coordq-output")

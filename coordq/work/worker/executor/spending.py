@@ -1,7 +1,7 @@
 """Books what runs report with `ctx.spend`, and stops those whose budget is used up.
 
-A run reports its total, and Redis books only the increase. So a total may be sent by any number of
-ways: a moment after the report, with a step, before a check, and with the outcome.
+A run reports its total, and Redis books only the increase. So a total can safely be sent several
+times: a moment after the report, with a step, before a check, and with the outcome.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
 DELAY_S: Final = 0.02
-"""How long a report waits for a step that takes it along."""
+"""How long a report is held back, so that it can be sent together with its step."""
 
 
 class SpendingRecorder:
