@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks._sync.api import TaskHandle
     from coordq.work.tasks.api import AsyncTaskHandle
     from coordq.work.tasks.model import Task
+    from coordq.work.tasks.output.model import OutputItem
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -82,6 +83,12 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         value: R = self._handler.load_result(self._raw.result(timeout))
         return value
 
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> Iterator[OutputItem]:
+        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._raw.stream(after=after, children=children, timeout=timeout)
+
     def follow(self, timeout: float | None = None) -> Iterator[Task]:
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
@@ -104,6 +111,12 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         """Wait for the result, `timeout` seconds (None: for ever). Raises as TypedHandle.result."""
         value: R = self._handler.load_result(await self._raw.result(timeout))
         return value
+
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> AsyncIterator[OutputItem]:
+        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._raw.stream(after=after, children=children, timeout=timeout)
 
     def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
