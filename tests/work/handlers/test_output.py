@@ -106,22 +106,6 @@ def read(handle: coordq.TaskHandle[Any]) -> list[OutputItem]:
     return items
 
 
-def test_the_handle_of_a_task_function_streams(client: Client, namespace: str) -> None:
-    """`task.enqueue(client)` returns a handle of its own kind, with both clients."""
-    handle = branch.enqueue(client, "x")
-    items = list(handle.stream(timeout=30))
-    assert text(items) == "<x>"
-    assert "<xa" in text(handle.stream(after=items[0].cursor, children=True, timeout=30))
-
-    async def read_async() -> str:
-        url = client.engine.address.with_shards
-        async with await coordq.connect_async(url, namespace=namespace) as other:
-            handle = await branch.enqueue(other, "yz")
-            return text([item async for item in handle.stream(timeout=30)])
-
-    assert asyncio.run(read_async()) == "<yz>"
-
-
 def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
     client: Client,
 ) -> None:
@@ -281,6 +265,22 @@ def test_a_requeued_dead_letter_continues_and_its_output_expires_with_it(client:
 
     assert text(handle.stream(after=first[-1].cursor, timeout=30)) == "b"
     assert 0 < client.engine.execute(shard, "TTL", key) <= 600
+
+
+def test_the_handle_of_a_task_function_streams(client: Client, namespace: str) -> None:
+    """`task.enqueue(client)` returns a handle of its own kind, with both clients."""
+    handle = branch.enqueue(client, "x")
+    items = list(handle.stream(timeout=30))
+    assert text(items) == "<x>"
+    assert "<xa" in text(handle.stream(after=items[0].cursor, children=True, timeout=30))
+
+    async def read_async() -> str:
+        url = client.engine.address.with_shards
+        async with await coordq.connect_async(url, namespace=namespace) as other:
+            handle = await branch.enqueue(other, "yz")
+            return text([item async for item in handle.stream(timeout=30)])
+
+    assert asyncio.run(read_async()) == "<yz>"
 
 
 def test_a_reader_behind_the_bound_gets_an_error(client: Client) -> None:
