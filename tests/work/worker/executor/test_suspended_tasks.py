@@ -214,7 +214,7 @@ def test_parallel_waits_are_handled_one_by_one(
     wait_until_suspended(client, handle.id, times=2)
     approve(client, handle.id, value=2, key="b")
 
-    assert [approval["value"] for approval in handle.result(timeout=60)] == [1, 2]
+    assert [one["value"] for one in handle.result(timeout=60)] == [1, 2]
     assert "caught the exception that suspends it" not in worker.log()
 
 
