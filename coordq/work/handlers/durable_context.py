@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
+from coordq.base.content_hash import digest
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
-from coordq.base.names import check_key, check_name
+from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.wording import closest
 from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
 from coordq.work.handlers.identity import running_task
@@ -212,7 +214,8 @@ class DurableContext:
                 'ctx.step takes a key, a function and its arguments: write ctx.step("plan", plan, '
                 "topic), not plan(topic)."
             )
-        check_key(key)
+        if len(key) > KEY_MAX:  # as with a URL or a question in it
+            key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
         backend = self._usable_backend("step")
         if self._steps is None:
             from coordq.work.handlers.steps import Steps
@@ -380,7 +383,9 @@ class DurableContext:
                 code="ambiguous-key",
             )
         text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False)
-        wait = self._wait("wait_approval", key, timeout=timeout, about=value_digest(proposal))
+        # Only the JSON has what a model's serializers write, but its sets come in any order.
+        about = digest(value_digest(proposal), sorted(re.findall(r"[^][{},:]+", text.decode())))
+        wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
         return self._wait_until(wait)
 
@@ -401,10 +406,10 @@ class DurableContext:
         """Wait for `seconds` (or a timedelta), however long, without holding a slot."""
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
-    async def finish_steps(self) -> None:
-        """Let the running steps end, and no others begin. For the executor."""
+    async def finish_steps(self, *, reopen: bool = False) -> None:
+        """Let the running steps end, and no others begin; reopen: until then. For the executor."""
         if self._steps is not None:
-            await self._steps.close()
+            await self._steps.close(reopen=reopen)
 
     async def finish_output(self) -> None:
         """Drop the chunks outside steps that only earlier runs have emitted. For the executor."""

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, field_serializer
 
 import coordq
 from coordq import Agent, Backoff, Client, Context
@@ -121,6 +121,32 @@ def test_a_step_runs_once_and_has_the_same_typed_result_in_each_run(client: Clie
     assert all(step.duration_ms > 0 for step in steps)
 
 
+def create() -> Draft | threading.Thread:
+    """Like the method of an SDK, which may also return a stream."""
+    return write("a")
+
+
+def create_later() -> Awaitable[Draft]:
+    """Is not async itself."""
+    return asyncio.to_thread(write, "a")
+
+
+@agent.task
+def create_task() -> Draft:
+    """A task's function may be called directly."""
+    return write("a")
+
+
+@pytest.mark.parametrize("fn", [create, create_later, create_task])
+def test_the_type_of_a_result_is_found_in_other_annotations(client: Client, fn: Any) -> None:
+    """The call is paid for by then, so its result must not be refused."""
+
+    async def handler(ctx: Context) -> str:
+        return type(await ctx.step("write", fn)).__name__
+
+    assert start(client, handler).result(30) == "Draft"
+
+
 def test_steps_of_a_sync_handler_may_run_in_threads(client: Client) -> None:
     """The barrier shows that they run at the same time."""
     together = threading.Barrier(3, timeout=30)
@@ -193,6 +219,18 @@ def test_a_wait_stores_running_steps_and_stops_other_work(client: Client, parall
     assert sorted(calls) == ["a1", "a2", "b1", "b2", "stopped"]
 
 
+def test_long_keys_are_told_apart_by_their_ends(client: Client) -> None:
+    """A key may be made from a URL."""
+
+    async def handler(ctx: Context) -> list[str]:
+        for end in "ab"[:: -1 if calls else 1]:
+            assert await ctx.step("x" * 5000 + end, pay, end) == end
+        await ctx.sleep(0.01)
+        return calls
+
+    assert start(client, handler).result(30) == ["a", "b"]
+
+
 def test_an_error_lets_the_running_steps_finish(client: Client) -> None:
     """Only the step that failed runs again."""
 
@@ -253,6 +291,65 @@ def test_a_loop_may_skip_a_step_that_has_failed(client: Client) -> None:
 
     assert start(client, handler).result(30) == ["a", "b", "c"]
     assert calls == ["a", "b", "c", "a"]
+
+
+def test_a_call_whose_arguments_were_changed_in_place_is_no_retry(client: Client) -> None:
+    """A conversation is one list that grows. Each question keeps its own answer in the next run."""
+    call = failing_once()
+
+    async def answer(messages: list[str]) -> str:
+        return await call(messages[-1])
+
+    async def handler(ctx: Context) -> dict[str, str]:
+        messages, answers = [], {}
+        for question in "abc":
+            messages.append(question)
+            with suppress(ConnectionError):
+                answers[question] = await ctx.step("ask", answer, messages)
+        await ctx.sleep(0.01)
+        return answers
+
+    assert start(client, handler).result(30) == {"a": "a", "b": "b", "c": "c"}
+    assert calls == ["a", "b", "c", "a"]
+
+
+def test_a_step_that_is_repeated_counts_its_inner_steps_anew(client: Client) -> None:
+    """The inner step that failed does not take the number of the next one."""
+    call = failing_once()
+
+    async def outer(ctx: Context, letters: str) -> list[str]:
+        return [await ctx.step("inner", call, what) for what in letters]
+
+    async def handler(ctx: Context) -> list[str]:
+        try:
+            found = await ctx.step("outer", partial(outer, ctx), "ab")
+        except ConnectionError:
+            found = await ctx.step("outer", partial(outer, ctx), "ab")
+        await ctx.sleep(0.01)
+        return found
+
+    assert start(client, handler).result(30) == ["a", "b"]
+    assert calls == ["a", "a", "b"]
+
+
+def test_a_step_that_is_being_stored_has_not_failed(client: Client) -> None:
+    """So an equal call that begins just then is another step."""
+
+    async def sample(ended: asyncio.Event) -> int:
+        ended.set()
+        await pay("sample")
+        return len(calls) - 1
+
+    async def handler(ctx: Context) -> list[int]:
+        ended = asyncio.Event()
+        first = asyncio.create_task(ctx.step("sample", sample, ended))
+        await ended.wait()
+        return [await ctx.step("sample", sample, ended), await first]
+
+    handle = start(client, handler)
+
+    assert handle.result(30) == [1, 0]
+    assert [step.occurrence for step in client.tasks.steps(handle.id)] == [1, 2]
 
 
 def test_the_result_of_a_fallback_is_not_given_to_another_call(client: Client) -> None:
@@ -335,6 +432,15 @@ async def dead_child(ctx: Context) -> None:
     await with_group(ctx.wait_for(await ctx.spawn(child, {"n": -1})))
 
 
+async def rejection_in_a_branch(ctx: Context) -> None:
+    """The group wraps the exception."""
+
+    async def check() -> None:
+        raise coordq.Reject("spam")
+
+    await with_group(ctx.step("check", check))
+
+
 async def expired_approval(ctx: Context) -> None:
     """It stays expired."""
     await ctx.wait_approval("send", timeout=0.01)
@@ -354,6 +460,7 @@ async def large_proposal(ctx: Context) -> None:
         (untyped_model, "result-not-json", "Annotate"),
         (approval_without_key, "ambiguous-key", "needs a key"),
         (dead_child, "task-failed", ""),
+        (rejection_in_a_branch, "rejected: spam", "spam"),
         (expired_approval, "wait-expired", "timed out"),
         (large_proposal, "payload-too-large", "proposal"),
     ],
@@ -365,7 +472,7 @@ def test_what_a_retry_cannot_repair_ends_the_task_at_once(
     found, attempt, message = failure(start(client, handler))
 
     assert (found, attempt) == (reason, 1)
-    assert advice in message or "ExceptionGroup" in message
+    assert advice in message
 
 
 def test_a_requeued_dead_letter_continues_after_its_last_step(client: Client) -> None:
@@ -412,6 +519,33 @@ def test_another_proposal_is_another_request(
     client.tasks.approve(handle.id, request=second.id)
     assert handle.result(30) == second.proposal == "second"
     assert "Compute the proposal in ctx.step" in caplog.text
+
+
+def test_a_proposal_is_what_the_person_sees(client: Client) -> None:
+    """Also where only a serializer can read a field. The order of keys does not matter."""
+
+    class Table:
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+    class Drop(BaseModel, arbitrary_types_allowed=True):
+        table: Table
+
+        @field_serializer("table")
+        def _name(self, table: Table) -> str:
+            return table.name
+
+    async def handler(ctx: Context) -> None:
+        items = [("a", 1), ("drop", Drop(table=Table(f"t{ctx.attempt}")))]
+        calls.append(None)
+        await ctx.wait_approval("drop", proposal=dict(items[:: (-1) ** len(calls)]))
+        assert ctx.attempt == 2
+
+    handle = start(client, handler)
+    for name in "t1", "t2":
+        assert next_request(client, handle.id).proposal["drop"] == {"table": name}
+        client.tasks.approve(handle.id)
+    handle.result(30)
 
 
 def test_steps_live_as_long_as_their_task(client: Client) -> None:
