@@ -93,12 +93,6 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    def stream(
-        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
-    ) -> Iterator[OutputItem]:
-        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
-        return self._raw.stream(after=after, children=children, timeout=timeout)
-
     def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""
         return self._raw.get()
@@ -127,12 +121,6 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
     def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
         """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
-
-    def stream(
-        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
-    ) -> AsyncIterator[OutputItem]:
-        """Yield what the task emits until it has ended, as `client.tasks.stream` does."""
-        return self._raw.stream(after=after, children=children, timeout=timeout)
 
     async def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""

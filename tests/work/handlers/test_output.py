@@ -412,18 +412,3 @@ def test_the_examples_of_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
             assert (await web.get(f"/runs/{'0' * 22}/output")).status_code == 404
 
     asyncio.run(main())
-
-
-def test_the_handle_of_a_task_function_streams(client: Client, url: str) -> None:
-    """Like the handle of a name, with both clients."""
-    deployed[:] = [lambda ctx: ctx.emit("hi")]
-
-    async def read() -> list[OutputItem]:
-        async with coordq.connect_async(url) as other:
-            return [item async for item in (await speak.enqueue(other)).stream(timeout=30)]
-
-    handle = speak.enqueue(client)
-    first, end = handle.stream(timeout=30)
-    assert list(handle.stream(after=first.cursor)) == [end]
-    assert [item.chunk for item in asyncio.run(read())] == [first.chunk, None] == ["hi", None]
-    assert {name for name in dir(coordq.TaskHandle) if name[0] != "_"} <= set(dir(handle))
