@@ -409,5 +409,6 @@ def test_the_examples_of_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
             rest = await web.get(url, headers={"Last-Event-ID": events[1].split()[1]})
             assert rest.text.split("\n\n") == events[2:]
             assert json.loads(events[-2].partition("data: ")[2])["state"] == "succeeded"
+            assert (await web.get(f"/runs/{'0' * 22}/output")).status_code == 404
 
     asyncio.run(main())
