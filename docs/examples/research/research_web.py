@@ -9,7 +9,7 @@ from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 
 import coordq
-from coordq.errors import Conflict, NotFound, TaskFailed
+from coordq.errors import Conflict, InvalidInput, NotFound, TaskFailed
 
 
 @asynccontextmanager
@@ -23,12 +23,13 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
+@app.exception_handler(InvalidInput)
 @app.exception_handler(NotFound)
 @app.exception_handler(Conflict)
 @app.exception_handler(TaskFailed)
 async def refuse(_: Request, error: coordq.CoordqError) -> JSONResponse:
     """Answers with the code and the message of an error."""
-    status = 404 if isinstance(error, NotFound) else 409
+    status = 404 if isinstance(error, NotFound) else 422 if isinstance(error, InvalidInput) else 409
     return JSONResponse({"error": error.code, "message": error.message}, status)
 
 
