@@ -70,6 +70,16 @@ def redelivered_before_it_was_acknowledged(builder: HistoryBuilder) -> None:
     handle(builder, ONE, UNORDERED, process=PROCESS_2, attempt=2)
 
 
+def received_before_a_pause_and_overtaken(builder: HistoryBuilder) -> None:
+    """Another process has handled it during the pause. Afterwards a critical one starts first."""
+    publish(builder, ONE)
+    handle(builder, ONE, process=PROCESS_1, attempt=2)
+    deliver(builder, *OTHERS, process=PROCESS_1)
+    publish(builder, TWO, stream=f"c{STREAM[1:]}")
+    handle(builder, TWO, process=PROCESS_2)
+    handle(builder, ONE, UNORDERED, process=PROCESS_2)
+
+
 def a_thread_that_was_told_to_stop_as_it_ended(builder: HistoryBuilder) -> None:
     """The message was released, though the handler ended normally."""
     for message_id in (ONE, *OTHERS):
@@ -112,6 +122,7 @@ def ended_without_success(builder: HistoryBuilder) -> None:
         a_message_to_a_mailbox,
         a_stopped_process_begins_late,
         redelivered_before_it_was_acknowledged,
+        received_before_a_pause_and_overtaken,
         a_thread_that_was_told_to_stop_as_it_ended,
         a_thread_whose_end_nobody_knows_of_yet,
         journals_in_another_order,

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from chaos.checks.message_order import MessageOrder
+from chaos.checks.message_order import CRITICAL, MessageOrder
 from chaos.checks.messages import runs_of
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
@@ -38,7 +38,6 @@ from chaos.workload.listeners import (
 from coordq.base.ids import shard_of
 
 HELD_MS: Final = int(VISIBILITY_S * 1000)
-CRITICAL: Final = "c"
 HELD_TO_END: Final = ("done", "failed")
 """Outcomes of runs whose process existed, and held the message, to the end."""
 SINGLE_LINE_GROUPS: Final = frozenset({UNORDERED, "@ada", "@dan", *IN_THREADS})

@@ -6,7 +6,10 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
 from math import inf
+from typing import Final
 
+CRITICAL: Final = "c"
+"""The first letter of the streams of critical messages."""
 Key = tuple[str, str, int]
 """Process, group ("" for all of them), and shard."""
 

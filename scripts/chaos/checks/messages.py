@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
-from chaos.checks.message_order import MessageOrder
+from chaos.checks.message_order import CRITICAL, MessageOrder
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.bus_history import BusHistory, ListenerRun
@@ -193,10 +193,15 @@ def _in_redis(order: MessageOrder, run: ListenerRun) -> float:
 
 
 def _read_order(bus: BusHistory) -> MessageOrder:
-    """Reads what each process received from each shard, in total and by group."""
+    """Reads what each process received from each shard, in total and by group.
+
+    A critical message starts before those of its group that the process has received earlier, so
+    it says nothing about when those were received.
+    """
     return MessageOrder(
         ((run.process, group, run.shard), message.requested_ms, run.began_ms)
         for run in bus.runs
         if (message := bus.messages.get(run.id) or bus.turns.get(run.id)) is not None
         for group in ("", run.group)
+        if not (group and message.stream[0] == CRITICAL)
     )
