@@ -84,8 +84,11 @@ def test_handlers_that_run_again_a_day_later_publish_nothing_twice(client: Clien
         client.tasks.signal("go")
         task.result(timeout=120)
         assert client.bus.delivery(news.id, wait=120).acknowledged
-        for pattern in ("spawned:*", "need*"):
-            wait_until(lambda: not time_to_live(client, pattern), what=pattern)  # noqa: B023 - now
+        wait_until(lambda: not time_to_live(client, "need*"), what="the links to go")
+        wait_until(
+            lambda: all(0 < left <= 600 for *_, left in time_to_live(client, "spawned:*")),
+            what="the nonces of the task to expire with its record",
+        )
         wait_until(
             lambda: all(left <= 300 for *_, left in time_to_live(client, "bus:listener-nonces:*")),
             what="the nonces of the listener to expire",
