@@ -57,9 +57,13 @@ nav:
   - Guides:
       - guides/tasks.md
       - guides/flows.md
+      - guides/large-values.md
       - guides/testing.md
       - guides/ready-made-agents.md
   - Agents:
+      - agents/steps.md
+      - agents/budgets.md
+      - agents/streaming.md
       - agents/messages.md
       - agents/fleet.md
       - agents/topologies.md
@@ -69,6 +73,8 @@ nav:
       - agents/memory.md
       - agents/mcp.md
       - agents/a2a.md
+      - agents/pydantic-ai.md
+      - agents/langgraph.md
   - Coordination:
       - coordination/consensus.md
       - coordination/consensus-stores.md

@@ -71,7 +71,7 @@ class InvalidOption(InvalidInput):
 
 
 class PayloadTooLarge(InvalidInput):
-    """Arguments or a result exceed the limit (1 MiB). Store the data, and pass a reference."""
+    """Arguments or a result exceed their limit. For over 1 MiB, set COORDQ_BLOB_URL."""
 
 
 class InvalidFlow(InvalidInput):
@@ -109,10 +109,6 @@ class RedisUnreachable(CoordqError, ConnectionError):
     exit_code = 4
 
 
-class VoterFailed(CoordqError):
-    """An etcd member of `coordq consensus dev` did not start, or has ended. Facts: path."""
-
-
 class GossipUnreachable(CoordqError, ConnectionError):
     """No gossip member answers. Check the seeds, the key and the namespace."""
 
@@ -121,6 +117,12 @@ class GossipUnreachable(CoordqError, ConnectionError):
 
 class ColdStoreUnreachable(CoordqError, ConnectionError):
     """The SQLite file or the Postgres of memory cannot be used. See `coordq doctor`."""
+
+    exit_code = 4
+
+
+class BlobStoreUnavailable(CoordqError, ConnectionError):
+    """The store of large values cannot be reached, or is full. Check COORDQ_BLOB_URL."""
 
     exit_code = 4
 
@@ -253,6 +255,10 @@ class ApprovalRejected(CoordqError):
     """A person rejected the approval that a handler waits for. Facts: by, note."""
 
 
+class BudgetExceeded(CoordqError):
+    """A task and its descendants have spent their budget. Facts: id, cap, spent."""
+
+
 class TaskCancelled(CoordqError):
     """The awaited task was cancelled. Enqueue it again if it is still needed."""
 
@@ -271,6 +277,7 @@ class StoreAccessDenied(CoordqError):
 
 CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     CoordqError: {
+        "blob-lost": "A large value is missing or damaged in the blob store. Facts: blob.",
         "blocking-wait": (
             "A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."
         ),
@@ -291,8 +298,13 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A Lua script was called wrongly, or failed. This is a bug: please report it."
         ),
         "script-missing": "A Lua script is missing from the installation. Reinstall coordq.",
+        "voter-failed": "An etcd member of `coordq consensus dev` did not start, or has ended.",
     },
     InvalidInput: {
+        "ambiguous-key": (
+            "A later run could mistake a step, wait or spawn for another. Give each its own key."
+        ),
+        "inside-step": "A step's function waits or sets a checkpoint. Do that in the handler.",
         "invalid-agent": (
             "The definition of an agent or task cannot work. Correct it; the message says where."
         ),
@@ -302,6 +314,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-certificate": (
             "A certificate does not prove its verdict. Do not act on the verdict."
         ),
+        "invalid-cursor": "`after` is not a cursor of this task's output. Pass that of an item.",
         "invalid-decision": (
             "A request for a verdict does not fit the list of judges. Correct it. Facts: "
             "list_version."
@@ -345,16 +358,18 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-value": (
             "A value or result to be stored is not JSON, or would read back changed. Convert it."
         ),
-        "result-not-json": "A handler returned something that JSON cannot represent.",
+        "not-awaited": "A handler went on after `ctx.wait_approval` without `await`. Add it.",
+        "result-not-json": "A handler or a step returned something that JSON cannot represent.",
         "spawn-key-reused": (
-            "A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, "
-            "id."
+            "A later run called `ctx.spawn` with other arguments. Compute them in a step. Facts: "
+            "key, id."
         ),
         "unsatisfiable-requirements": (
             "No strategy meets all requirements. Relax one. Facts: possible, what can be had."
         ),
     },
     InvalidSetting: {
+        "no-blob-store": "This process has no store for large values. Set COORDQ_BLOB_URL.",
         "no-consensus-store": (
             "This needs etcd; for the list of judges a file will do. Set COORDQ_CONSENSUS, or "
             "COORDQ_JUDGES_FILE."
@@ -370,7 +385,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     PayloadTooLarge: {
         "result-too-large": (
-            "A handler's result exceeds the limit. Store the data, and return a reference."
+            "A handler's result exceeds its limit. For over 1 MiB, set COORDQ_BLOB_URL."
         ),
     },
     InvalidFlow: {
@@ -409,6 +424,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "plan-not-found": (
             "No plan has this name, or it was deleted. `client.plans.open` creates one."
         ),
+        "output-lost": "Output that a reader has not seen is no longer stored. Use the result.",
         "queue-not-found": (
             "No queue has this name. `coordq queue list` shows those that were used."
         ),
@@ -505,6 +521,15 @@ def invalid_message(message: str) -> InvalidInput:
 def invalid_time(option: str, message: str) -> InvalidOption:
     """The error for an option that is a moment or a length of time."""
     return InvalidOption(message, code="invalid-time", option=option)
+
+
+def too_large(what: str, size: int, most: int) -> PayloadTooLarge:
+    """The error for a value of `size` bytes where `most` are allowed. what: names the value."""
+    return PayloadTooLarge(
+        f"{what}: {size:,} bytes as JSON, but {most:,} are allowed. Store the data elsewhere and "
+        "pass where it is.",
+        size=size,
+    )
 
 
 def is_error(error: object, *kinds: str | type[BaseException]) -> bool:

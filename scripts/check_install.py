@@ -111,12 +111,35 @@ try:
 except coordq.errors.ColdStoreUnreachable as error:
     assert "connection" in error.message
 """,
+    "s3": """
+import os, coordq
+os.environ.update(COORDQ_BLOB_URL="s3://bucket", AWS_ENDPOINT="https://127.0.0.1:1")
+os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b")
+with coordq.connect(redis_timeout=1) as client:
+    try:
+        raise SystemExit(client.tasks.enqueue("a", {"text": "x" * 2**21}))
+    except coordq.errors.BlobStoreUnavailable as error:
+        assert "127.0.0.1:1" in error.message
+""",
     "plans": """
 import coordq
 with coordq.connect() as client:
     with client.plans.open("release", me="ada") as plan:
         plan.add("docs", title="Write the guide")
     assert client.plans.open("release", me="bob")["docs"].title == "Write the guide"
+""",
+    "pydantic-ai": """
+import coordq, coordq.testing, pydantic_ai
+from coordq.integrations.pydantic_ai import CoordqDurability
+writer = pydantic_ai.Agent("test", name="writer", capabilities=[CoordqDurability()])
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> str:
+    return (await writer.run("hello")).output
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert client.tasks.steps(handle.id)[0].cost > 0
 """,
     "rq": """
 import coordq, redis, rq, subprocess, sys

@@ -26,6 +26,8 @@ LUA_KEYS = {
     "answer-nonce:<nonce>": (
         "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
     ),
+    "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
+    "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
     "breaker:<subject>": (
         "A circuit breaker: HASH, see lua/lib/breaker.lua, may expire; shard 0 only."
     ),
@@ -98,6 +100,11 @@ LUA_KEYS = {
         "Turns by the nonces of their calls: HASH of nonce to `<turn> <message>`."
     ),
     "bus:version": "A counter of changes of groups and capacities: STRING.",
+    "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
+    "budget:<task_id>": "What a task has spent, and its budget: HASH, see lua/lib/budget.lua.",
+    "output:<task_id>": "What a task has emitted: HASH, see lua/tasks/emit.lua.",
+    "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
+    "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
     "checkpoint:<task_id>": (
         "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."
     ),
@@ -148,11 +155,11 @@ LUA_KEYS = {
     ),
     "memory:hot": "Hot memory entries: ZSET, score = when they expire, in milliseconds.",
     "memory:nonces": "Recent calls to the memory, so that a repeat has no effect: ZSET, capped.",
+    "memory:plan-snapshots": (
+        'The snapshots of plans in the memory: ZSET of "<entry> <plan> <bytes>" in order, capped.'
+    ),
     "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
     "meta": "The layout of the namespace: HASH, shard 0 only.",
-    "needed-by:<task_id>": (
-        "Tasks for which the record of a task is kept: ZSET, see lua/lib/retention.lua."
-    ),
     "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua.",
     "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
     "outbox-numbers": (
@@ -171,6 +178,9 @@ LUA_KEYS = {
     ),
     "plan-deleted:<plan_id>": (
         "Marks a plan as deleted, so that no replica restores it: STRING, expires."
+    ),
+    "plan-item-removed:<incarnation>:<item>": (
+        "Says that an item which had a run was removed from its plan: STRING, expires after a day."
     ),
     "plan-old-conflict-ids:<name>": (
         "The conflicts that were reported in the generation before: SET."
@@ -206,9 +216,6 @@ LUA_KEYS = {
     ),
     "slots:<slot>": (
         "Tasks that hold a slot of a limit: ZSET of ids, score = birth in milliseconds."
-    ),
-    "spawned:<task_id>": (
-        "The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."
     ),
     "spawner:<name>": "The worker groups of such a fleet: STRING, JSON, expires; shard 0 only.",
     "spawners": (

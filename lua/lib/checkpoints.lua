@@ -2,22 +2,25 @@
 lib/checkpoints: stores what a task keeps from one run to the next.
 
 HASH checkpoint:<id>, which exists while the record has the flag s:
-  state     the handler's last checkpoint, JSON; a second line may count the waits before it, for the worker
+  state     the handler's last checkpoint, JSON; more lines may have the calls and chunks before it, for the worker
   wait      what a suspended task waits for, see lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
   round     of a callback after a retry of its flow: a number that differs for each end
+  answer    once a wait for an approval or a signal has failed: how the last one ended, value or error
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue
+  o:<step>  the step has emitted, see tasks/emit
+  emitters  how many of those fields there are; they do not count as waits
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)
   return task.flags ~= '-' and string.find(task.flags, 's', 1, true) ~= nil
 end
 
--- The caller writes the record.
+-- Returns whether the field is new. The caller writes the record.
 local function save_checkpoint(task, field, text)
-  redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, field, text)
   if not has_checkpoint(task) then task.flags = (task.flags == '-' and '' or task.flags) .. 's' end
+  return redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, field, text) == 1
 end
 
 -- For a task that has succeeded. The caller writes the record.
@@ -28,8 +31,10 @@ local function delete_checkpoint(task)
 end
 
 -- Clears the results of failed waits: they would end the handler again as soon as it asks.
+-- They stay if the handler has gone on to a later answer, and has ended for another reason.
 local function clear_failed_waits(task)
-  redis.call('PERSIST', KEYS[1] .. 'checkpoint:' .. task.id)
+  local is_cause = string.find(task.text, '"approval-rejected"', 1, true) or string.find(task.text, '"wait-expired"', 1, true)
+  if not is_cause and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 'value' then return end
   local flat = redis.call('HGETALL', KEYS[1] .. 'checkpoint:' .. task.id)
   for i = 1, #flat, 2 do
     if string.find(flat[i], '^w:') and string.find(flat[i + 1], '^{"error"') then

@@ -1,14 +1,15 @@
 --[[
 lib/finalize_task: ends a task, and cleans up what belongs to it.
 
-Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, 600 by default; at
-least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
+Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, by default 600, or a day
+with steps; at least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
 requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while they are needed, see lib/retention.
 The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
 --- @include lib/checkpoints
 --- @include lib/limit_state
+--- @include lib/output_readers
 --- @include lib/retention
 local MAILBOX_TTL_MS = 60000
 local ended_ids = {}
@@ -121,6 +122,7 @@ local function end_task(task, state, outcome, detail)
     get_retention().review(task.id)
   end
   if task.mailbox ~= '-' then notify_mailboxes(task, text) end
+  if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)
   add_event(task.id, dependents and string.find(task.flags, 'o', 1, true) and 'skipped' or what, task, detail)

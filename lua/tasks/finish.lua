@@ -12,7 +12,7 @@ ARGV[6]  served    as in tasks/claim
 ARGV[7...]         outcomes, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
                    p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
-                   "<kind> <units>": the real cost of the run
+                   "<kind> <units>": all that the run has spent, see limits/spend
          member    "id|fence": the claim
          delay_ms  for t, z, k and h; for p its timeout, 0 for none
          body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
@@ -88,7 +88,7 @@ local function finish()
     write_records() -- it may wait for one of these, whose record then gets a flag
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
-    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait could never end' }
+    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait is invalid, or it has had 1,000 waits' }
     if verdict == 'dependency-cycle' then error = get_waits().cycle_error(path) end
     end_task(task, 'f', cjson.encode(error), verdict)
     return verdict

@@ -7,8 +7,13 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
+
+import coordq
+from coordq.testing import InProcessWorker
+from tests.waiting import wait_until
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
@@ -53,5 +58,18 @@ def test_the_other_examples_run(tmp_path: Path) -> None:
     """Each Python block runs on the embedded server, as it does after `pip install`."""
     for code in blocks("python")[1:]:
         there = code.replace("connect()", f"connect('embedded://{tmp_path}')")
-        assert there != code
+        assert there != code or "connect" not in code
         exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
+
+
+def test_the_example_of_steps_pays_once(client: coordq.Client) -> None:
+    """Its handler runs twice."""
+    names: dict[str, Any] = {"__name__": "readme"}
+    exec(next(code for code in blocks("python") if "ctx.step" in code), names)  # noqa: S102
+    with InProcessWorker(client, names["agent"]):
+        handle = client.tasks.enqueue("publish", {"topic": "bees"}, budget=50_000)
+        wait_until(client.tasks.approvals)
+        client.tasks.approve(handle.id)
+
+        assert [item.chunk for item in handle.stream(timeout=60)] == [handle.result(60), None]
+    assert client.tasks.budgets(handle.id)[0].spent == 1200

@@ -138,7 +138,7 @@ async def task_claim(
 async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
     if task.attempt > 1:
         with suppress(CoordqError):  # the agent has the claim, and must hear of it
-            error = (await ctx.client.tasks.get(task.id)).error or {}
+            error = (await ctx.client.tasks.get(task.id, load_blobs=False)).error or {}
             return str(shortened(error.get("message", ""), TEXT_CHARS, "task_result"))
     return ""
 

@@ -7,7 +7,6 @@ waits for has not happened yet.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -96,10 +95,9 @@ class Suspended(BaseException):
         kind: str,
         key: str,
         *,
-        ids: Sequence[str] = (),
         name: str = "",
         timeout: float | timedelta | None = None,
-        question: str = "",
+        subject: str = "",
         occurrence: int = 1,
     ) -> None:
         self.kind = kind
@@ -108,9 +106,12 @@ class Suspended(BaseException):
         """The name of this wait within the task, for people."""
         self.occurrence = occurrence
         """Its number among the waits of the task that ask the same, from 1."""
-        self.id = f"{question}#{occurrence}" if question else key
+        self.subject = subject
+        self.id = f"{subject}#{occurrence}" if subject else key
         """Its result is stored under this, see `work/handlers/wait_state.py`."""
-        self.ids = tuple(ids)
+        self.proposal = "null"
+        """Of an approval, as JSON."""
+        self.ids: tuple[str, ...] = ()
         self.name = name
         """Of a signal."""
         self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)

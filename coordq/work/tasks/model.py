@@ -1,8 +1,7 @@
-"""What a task is, and which changes of state are possible.
+"""What a task is, and its states.
 
-`NEXT` says which event leads from which state to which. `lua/lib` carries the transitions out, and
-`tests/work/tasks/test_states.py` compares the two. Only the scripts write a task's record;
-lua/lib/record.lua describes its four lines.
+docs/guides/tasks.md shows which event leads from which state to which. Only the scripts write a
+task's record; lua/lib/record.lua describes its four lines.
 """
 
 from __future__ import annotations
@@ -12,9 +11,10 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final
 
 from coordq.base.ids import created_ms
-from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -53,58 +53,6 @@ _LETTERS: Final = {
 }
 BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
 TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
-
-NEXT: Final[dict[TaskState, dict[str, TaskState]]] = {
-    TaskState.WAITING: {
-        "unblock": TaskState.READY,
-        "delay": TaskState.SCHEDULED,
-        "wait": TaskState.SUSPENDED,
-        "skip": TaskState.CANCELLED,
-        "parent-failed": TaskState.CANCELLED,
-        "cancel": TaskState.CANCELLED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.SCHEDULED: {
-        "promote": TaskState.READY,
-        "elapse": TaskState.SUCCEEDED,
-        "requeue": TaskState.READY,
-        "cancel": TaskState.CANCELLED,
-        "expire": TaskState.FAILED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.READY: {
-        "claim": TaskState.RUNNING,
-        "cancel": TaskState.CANCELLED,
-        "expire": TaskState.FAILED,
-        "overrun": TaskState.FAILED,
-        "shed": TaskState.FAILED,
-    },
-    TaskState.RUNNING: {
-        "succeed": TaskState.SUCCEEDED,
-        "retry": TaskState.SCHEDULED,
-        "snooze": TaskState.SCHEDULED,
-        "release": TaskState.READY,
-        "crash": TaskState.READY,
-        "reclaim": TaskState.READY,
-        "suspend": TaskState.SUSPENDED,
-        "fail": TaskState.FAILED,
-        "poison": TaskState.FAILED,
-        "cancelled": TaskState.CANCELLED,
-    },
-    TaskState.SUSPENDED: {
-        "resume": TaskState.READY,
-        "approve": TaskState.SUCCEEDED,
-        "signal": TaskState.SUCCEEDED,
-        "reject": TaskState.FAILED,
-        "time-out": TaskState.FAILED,
-        "cancel": TaskState.CANCELLED,
-        "overrun": TaskState.FAILED,
-    },
-    TaskState.SUCCEEDED: {"requeue": TaskState.READY},
-    TaskState.FAILED: {"requeue": TaskState.READY},
-    TaskState.CANCELLED: {"requeue": TaskState.READY},
-}
-"""State -> event -> next state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +118,7 @@ class Task(JSONFields):
         """All fields, and what the task's options say about routing and its schedule."""
         return {
             **JSONFields.to_json(self),
+            "parent": self.spec.parent or None,
             "role": self.spec.role or None,
             "capabilities": list(self.spec.capabilities),
             "estimate_ms": self.spec.estimate_ms or None,
@@ -187,7 +136,7 @@ def _text_at(fields: list[str], index: int) -> str:
 
 
 def _json(text: bytes) -> Any:
-    return read_json(text) if text else None
+    return read_value(text) if text else None
 
 
 def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra: Any) -> Task:

@@ -10,6 +10,7 @@
     c schedule@occurrence in ms; the occurrence is 0 for a run by hand
     K crashes after which it is a dead letter
     T tenant              l limit[:key],...         C cost in units
+    M its budget in units                           N ancestors whose budgets it counts against
     f flow                e edges, see lua/lib/edge_rules.lua
     k its fallback task   a the task whose fallback it is
     D delay after its parents, ms
@@ -17,6 +18,7 @@
     E it is a callback, see lua/lib/propagate_completion.lua
     O its number among steps that wait for one signal after each other; only scripts read it
     P the plan that started it for an item; only scripts read it
+    S the task that spawned it
     B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
 """
 
@@ -29,6 +31,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
+from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
@@ -42,7 +45,6 @@ MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
 MAX_CRASHES: Final = 3
 """The default, as in lua/lib/release_claim.lua."""
-RESULT_TTL_S: Final = 600
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
 
@@ -58,8 +60,8 @@ class TaskSpec:
     capabilities: tuple[str, ...] = ()
     max_attempts: int = 0
     """0: as the definition of the handler says, else MAX_ATTEMPTS."""
-    result_ttl: int = RESULT_TTL_S
-    """Seconds."""
+    result_ttl: int | None = None
+    """Seconds; None: 600, or a day if it has steps."""
     expires_ms: int = 0
     total_timeout_ms: int = 0
     timeout_ms: int = 0
@@ -79,6 +81,10 @@ class TaskSpec:
     """The limits that it names itself; keys are percent-encoded."""
     cost: float = 1
     """Units that it takes from budgets."""
+    budget: float | None = None
+    """The budget that it was enqueued with; see `client.tasks.budgets` for the current one."""
+    inherited_budgets: tuple[str, ...] = ()
+    """Ids of the ancestors whose budgets it counts against, the outermost first."""
     flow: str = ""
     """The id of its flow."""
     edges: tuple[str, ...] = ()
@@ -98,6 +104,12 @@ class TaskSpec:
     """How long a run is expected to take; 0: unknown."""
     max_crashes: int = 0
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
+    parent: str = ""
+    """The id of the task that spawned it."""
+
+    def budget_owners(self, task_id: str) -> tuple[str, ...]:
+        """Ids of all tasks whose budgets the task with this spec counts against."""
+        return self.inherited_budgets + (() if self.budget is None else (task_id,))
 
     @property
     def route(self) -> str:
@@ -129,7 +141,7 @@ def write_spec(spec: TaskSpec) -> str:
         "r": requirement(spec.role, spec.capabilities),
         "m": str(spec.max_attempts or ""),
         "K": str(spec.max_crashes or ""),
-        "t": "" if spec.result_ttl == RESULT_TTL_S else str(spec.result_ttl),
+        "t": "" if spec.result_ttl is None else str(spec.result_ttl),
         "x": str(spec.expires_ms or ""),
         "d": str(spec.total_timeout_ms or ""),
         "y": str(spec.timeout_ms or ""),
@@ -142,6 +154,8 @@ def write_spec(spec: TaskSpec) -> str:
         "T": spec.tenant,
         "l": ",".join(spec.limits),
         "C": "" if spec.cost == 1 else format_decimal(spec.cost),
+        "M": "" if spec.budget is None else format_decimal(spec.budget),
+        "N": ",".join(spec.inherited_budgets),
         "f": spec.flow,
         "e": ",".join(spec.edges),
         "k": spec.fallback,
@@ -149,6 +163,7 @@ def write_spec(spec: TaskSpec) -> str:
         "D": str(spec.delay_ms or ""),
         "w": quote(spec.waits_for, safe=":"),
         "B": ",".join(spec.depends_on),
+        "S": spec.parent,
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return f"{spec.queue} {spec.name}{given}"
@@ -178,7 +193,7 @@ def _parse(line: bytes) -> TaskSpec:
         capabilities=tuple(capabilities),
         max_attempts=int(options.get("m", 0)),
         max_crashes=int(options.get("K", 0)),
-        result_ttl=int(options.get("t", RESULT_TTL_S)),
+        result_ttl=int(options["t"]) if "t" in options else None,
         expires_ms=read_ms(options.get("x", 0)),
         total_timeout_ms=read_ms(options.get("d", 0)),
         timeout_ms=read_ms(options.get("y", 0)),
@@ -192,6 +207,8 @@ def _parse(line: bytes) -> TaskSpec:
         tenant=options.get("T", ""),
         limits=tuple(filter(None, options.get("l", "").split(","))),
         cost=check_shape(float(options["C"]), float) if "C" in options else 1.0,
+        budget=check_shape(float(options["M"]), float) if "M" in options else None,
+        inherited_budgets=tuple(filter(is_id, options.get("N", "").split(","))),
         flow=options.get("f", ""),
         edges=tuple(filter(None, options.get("e", "").split(","))),
         fallback=options.get("k", ""),
@@ -199,6 +216,7 @@ def _parse(line: bytes) -> TaskSpec:
         delay_ms=read_ms(options.get("D", 0)),
         waits_for=unquote(options.get("w", "")),
         depends_on=tuple(filter(None, options.get("B", "").split(","))),
+        parent=options.get("S", ""),
     )
 
 

@@ -20,7 +20,7 @@ from types import NoneType, UnionType
 from typing import Any, Final
 
 from coordq.base.number_validation import DIGITS_MAX, has_long_number
-from coordq.errors import InvalidInput, PayloadTooLarge, invalid_agent
+from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.tasks.payload import DEPTH_MAX
 from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 
@@ -33,7 +33,7 @@ INT_BITS_MAX: Final = 14_000
 EXTRA: Final = "**"
 """Stands for the arguments that **kwargs takes."""
 VALUES_MAX: Final = 2**20
-"""Single values in one argument; the size limit has no room for more."""
+"""Values in containers that occur again: the check ends for a list that contains itself."""
 CONFIG: Final = {
     "extra": "forbid",
     "allow_inf_nan": False,
@@ -60,6 +60,7 @@ def check_json(value: object, *, exact: bool) -> None:
     """
     other_type = ""
     stack, left = [(value, 1)], VALUES_MAX
+    seen: set[int] = set()
     while stack:
         item, depth = stack.pop()
         inner = _check_value(item, exact=exact)
@@ -71,9 +72,10 @@ def check_json(value: object, *, exact: bool) -> None:
             raise NotJSONSerializable(
                 f"it is nested more than {DEPTH_MAX} levels deep, or contains itself"
             )
-        left -= len(inner)
+        left -= len(inner) if id(item) in seen else 0
+        seen.add(id(item))
         if left < 0:
-            raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values")
+            raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values in repeated parts")
         stack.extend((part, depth + 1) for part in inner)
     if other_type:
         raise NotJSONSerializable(
@@ -147,24 +149,20 @@ def _field_values(item: object) -> Collection[object] | None:
     return None
 
 
-def dump_json(what: str, value: Any, size_max: int) -> bytes:
+def dump_json(what: str, value: Any, size_max: int, *, exact: bool = True) -> bytes:
     """`value` as JSON. Raises InvalidInput, PayloadTooLarge.
 
-    what: the subject of the error messages. size_max: bytes.
+    what: the subject of the error messages. size_max: bytes. exact: see `check_json`.
     """
     from pydantic_core import to_json
 
     try:
-        check_json(value, exact=True)
+        check_json(value, exact=exact)
         body = to_json(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidInput(f"{what} cannot be sent as JSON: {first_line(error)}.") from error
     if len(body) > size_max:
-        raise PayloadTooLarge(
-            f"{what} takes {len(body):,} bytes as JSON; {size_max:,} are allowed. Store the data "
-            "elsewhere and send where it is.",
-            size=len(body),
-        )
+        raise too_large(what, len(body), size_max)
     return body
 
 
@@ -362,7 +360,7 @@ def _typed_arguments(
         shape.__pydantic_config__ = config  # type: ignore[attr-defined]
         return shape, TypeAdapter(shape)
     except Exception as error:
-        culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
+        culprit = next((name for name, hint in parameters.items() if not is_usable(hint)), EXTRA)
         raise invalid_agent(
             f"task {task!r}: the hint of {culprit!r} cannot be used: {first_line(error)}",
             task=task,
@@ -370,7 +368,8 @@ def _typed_arguments(
         ) from error
 
 
-def _is_usable(hint: Any) -> bool:
+def is_usable(hint: Any) -> bool:
+    """Whether pydantic can read values of this type."""
     from pydantic import TypeAdapter
 
     try:
@@ -405,7 +404,7 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
     Raises InvalidInput (invalid-agent) if it cannot be used.
     """
     if simple_schema(hint) is not None:
-        return ResultCodec(_dump_plain, lambda value: value)
+        return ResultCodec(dump_plain, lambda value: value)
     from pydantic import TypeAdapter
 
     try:
@@ -438,15 +437,16 @@ def _typed_result(adapter: Any) -> ResultCodec:
         try:
             return round_trip.dump(value)
         except ValidationError:
-            return _dump_plain(value)
+            return dump_plain(value)
 
     def load(value: Any) -> Any:
-        return read(_dump_plain(value))
+        return read(dump_plain(value))
 
     return ResultCodec(dump, load)
 
 
-def _dump_plain(value: Any) -> bytes:
+def dump_plain(value: Any) -> bytes:
+    """Write a value without a hint. Raises ValueChanged if it holds a secret."""
     if value is None:
         return b"null"
     from pydantic_core import to_json

@@ -7,12 +7,14 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
+from coordq.work.tasks.calls import approvals_and_signals, steps
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
 from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
+from coordq.work.tasks.output import calls as output
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, step
 from tests.work.handlers.waits.wait_helpers import (
@@ -38,6 +40,34 @@ def save_checkpoint(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.task(held.id).version == version
 
     return checkpointing(held.key, b'{"page":3}'), check
+
+
+@case
+def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The chunk is there once, without a drop."""
+    shard.enqueue()
+    held = shard.claim_only()
+
+    def check(stored: Any) -> None:
+        reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
+        assert stored
+        assert shard.run(reading) == [("r", -1, [b'["s#1",0,7]'])]
+
+    return output.emit(held.key, 1, "s#1", 0, b"7"), check
+
+
+@case
+def read_output(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The reader is woken once."""
+    shard.enqueue()
+    held = shard.claim_only()
+
+    def check(pages: Any) -> None:
+        assert pages == [None]
+        shard.run(output.emit(held.key, 1, "", 0, b"7"))
+        assert shard.execute("LLEN", f"{shard.root}mailbox:box") == 1
+
+    return output.read_output("box", [output.OutputPosition(held.id, 0, "r", -1)]), check
 
 
 @case
@@ -123,3 +153,40 @@ def flow_stuck(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.event_kinds(made.id).count("flow-stuck") == 1
 
     return causes.mark_stuck(made.id, moved, causes.Blocker("sign", "a waits")), check
+
+
+STEP = steps.StoredStep("plan", 1, 1, 0.5, 0, "", b"1")
+
+
+@case
+def store_step(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """There is one step."""
+    held = shard.claim_by_id(shard.enqueue())
+
+    def check(stored: Any) -> None:
+        assert (stored, shard.run(steps.get_steps(held.id, 0))) == (True, ([STEP], False))
+
+    return steps.store_step(held.key, STEP), check
+
+
+@case
+def get_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(steps.store_step(held.key, STEP))
+
+    def check(page: Any) -> None:
+        assert page == ([STEP], False)
+
+    return steps.get_steps(held.id, 0), check
+
+
+@case
+def list_approvals(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    held = suspended_task(shard, wait("approval"))
+
+    def check(page: Any) -> None:
+        assert [request.task_id for request in page[1]] == [held.id]
+
+    return approvals_and_signals.list_approvals(0, "-", "+"), check

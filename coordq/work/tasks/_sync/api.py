@@ -22,7 +22,8 @@ from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.work.tasks import arguments
-from coordq.work.tasks._sync.operations import list_tasks, wait_for_room
+from coordq.work.tasks._sync import budgets, operations
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
@@ -32,10 +33,12 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
 from coordq.work.tasks.shards._sync.api import enqueue_rest, flush_outboxes
+from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
     Item,
@@ -47,6 +50,11 @@ from coordq.work.tasks.task_builder import (
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.claims._sync.api import ClaimedTask
+    from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
+    from coordq.work.tasks.calls.budgets import Budget
+    from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.output._sync.streams import OutputStreams
+    from coordq.work.tasks.output.model import OutputItem
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -76,6 +84,12 @@ class TaskHandle(Generic[R]):
         """Yields the task after each change until the end, as `client.tasks.follow` does."""
         return self._tasks.follow(self.id, timeout=timeout)
 
+    def stream(
+        self, *, after: str | None = None, children: bool = False, timeout: float | None = None
+    ) -> Iterator[OutputItem]:
+        """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
+        return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
+
     def get(self) -> Task:
         """Returns the task as it is now. Raises TaskNotFound."""
         return self._tasks.get(self.id)
@@ -99,6 +113,7 @@ class TasksAPI(APIBase):
         self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
         self._poller = TaskPoller(engine, TASKS)
+        self._streams: dict[str, OutputStreams] = {}  # filled on first use, by any thread
 
     @classmethod
     def for_client(cls, client: Client) -> Self:
@@ -136,6 +151,8 @@ class TasksAPI(APIBase):
         return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if len(request.args) > PAYLOAD_MAX:
+            request = blobs.store_args(self._engine, request)
         result = self._batcher.get().add(request)
         if result.no_room:
             result = self._enqueue_when_room(request)
@@ -149,7 +166,7 @@ class TasksAPI(APIBase):
         A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
         """
         if self._shards > 1 or request.template.on_full != "reject":
-            return wait_for_room(self._engine, request)
+            return operations.wait_for_room(self._engine, request)
         return self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     def enqueue_many(
@@ -166,6 +183,9 @@ class TasksAPI(APIBase):
                 results = self._enqueue_after(items, options)
             else:
                 requests = self._builder.build_many(items, options)
+                for at, request in enumerate(requests):
+                    if len(request.args) > PAYLOAD_MAX:
+                        requests[at] = blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
                 replies = self._engine.run_many(batch_calls(requests, batches))
                 results = self._collect_results(requests, batches, replies)
@@ -193,7 +213,7 @@ class TasksAPI(APIBase):
                 done = result
                 if not result.created:
                     if result.no_room:
-                        done = wait_for_room(self._engine, requests[at])
+                        done = operations.wait_for_room(self._engine, requests[at])
                     enqueue.check_duplicate(requests[at], done)
                 results[at] = done
         return [results[at] for at in range(len(requests))]
@@ -228,7 +248,7 @@ class TasksAPI(APIBase):
                 enqueued = self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return result_of(wait(limit))
+                return blobs.load_value(self._engine, result_of(wait(limit)))
         return self.result(enqueued.id, timeout=limit)
 
     def result(self, task_id: str, *, timeout: float | None = None) -> Any:
@@ -242,7 +262,7 @@ class TasksAPI(APIBase):
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return getattr(self._client, reader).get(task_id)
-        return result
+        return blobs.load_value(self._engine, result)
 
     def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
@@ -250,9 +270,16 @@ class TasksAPI(APIBase):
 
     # -- inspect -------------------------------------------------------------------------------
 
-    def get(self, task_id: str) -> Task:
-        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (self._engine.run(get_task(task_id))).task
+    def get(self, task_id: str, *, load_blobs: bool = True) -> Task:
+        """Returns a task as it is now.
+
+        load_blobs: False leaves arguments and results over 1 MiB as references to the blob store.
+
+        Raises TaskNotFound, UnrecognizedData; for large values BlobStoreUnavailable,
+        InvalidSetting (no-blob-store) and CoordqError (blob-lost).
+        """
+        task = (self._engine.run(get_task(task_id))).task
+        return blobs.load_task(self._engine, task) if load_blobs else task
 
     def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -276,10 +303,30 @@ class TasksAPI(APIBase):
         """Returns up to `limit` tasks, optionally of one state, queue or name.
 
         They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
-        have ended recently.
+        have ended recently. Values in the blob store are not loaded.
         """
         wanted = arguments.state(state)
-        return list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
+        return operations.list_tasks(
+            self._engine, state=wanted, queue=queue, name=name, limit=limit
+        )
+
+    def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
+        """Returns the steps that a task has completed, in the order of their completion.
+
+        `load_blobs` and the errors are those of `get`.
+        """
+        stored = operations.get_steps(self._engine, queries.check_task_id(task_id))
+        if not load_blobs:
+            return [one.record(one.body) for one in stored]
+        return [one.record(blobs.load(self._engine, one.body)) for one in stored]
+
+    def children(self, task_id: str) -> dict[str, str]:
+        """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
+        return operations.get_children(self._engine, queries.check_task_id(task_id))
+
+    def budgets(self, task_id: str) -> builtins.list[Budget]:
+        """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
+        return budgets.get_budgets(self._engine, self.get(task_id, load_blobs=False))
 
     def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
@@ -290,7 +337,7 @@ class TasksAPI(APIBase):
 
     def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
-        return (self.get(task_id)).progress
+        return (self.get(task_id, load_blobs=False)).progress
 
     def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
         """Yields a task now, and whenever its state, attempt, wait or progress has changed.
@@ -306,6 +353,33 @@ class TasksAPI(APIBase):
         """
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
+
+    def stream(
+        self,
+        task_id: str,
+        *,
+        after: str | None = None,
+        children: bool = False,
+        timeout: float | None = None,
+    ) -> Iterator[OutputItem]:
+        """Yields what a task passes to `ctx.emit`. The last item says how the task has ended.
+
+        Args:
+            task_id: the task.
+            after: the `cursor` of the last item that the reader has. Default: read from the start.
+            children: also read all its descendants, and end when they have ended too.
+            timeout: seconds for the whole stream. None: without limit.
+
+        Raises TaskNotFound, NotFound (output-lost), InvalidInput (invalid-cursor), WaitTimeout,
+        RedisUnreachable; in a task CoordqError (blocking-wait).
+        """
+        from coordq.work.tasks.output._sync.streams import OutputStreams
+
+        check_shards_exist([queries.check_task_id(task_id)], self._shards)
+        if (streams := self._streams.get("output")) is None:
+            streams = self._streams.setdefault("output", OutputStreams(self._engine))
+        limit = arguments.timeout("timeout", timeout)
+        return streams.read(task_id, after or "", limit, children=children)
 
     # -- change --------------------------------------------------------------------------------
 
@@ -328,12 +402,17 @@ class TasksAPI(APIBase):
                 flush_outboxes(self._engine, shard_of(task_id))
         return cancellation
 
-    def retry(self, task_id: str) -> Task:
+    def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
 
         A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+
+        budget: a new cap for the task's budget, in any state of the task. Descendants that a budget
+            has stopped are retried too. Raises InvalidOption if the task has no budget of its own.
         """
         queries.check_task_id(task_id)
+        if budget is not None:
+            budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
         (answer,) = requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
@@ -344,7 +423,7 @@ class TasksAPI(APIBase):
                     flow=flow.name,
                 )
             raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
-        if answer != "ok":
+        if answer != "ok" and budget is None:
             raise Conflict(
                 f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
                 "retried.",
@@ -432,6 +511,10 @@ class TasksAPI(APIBase):
 
     # -- approvals and signals -----------------------------------------------------------------
 
+    def approvals(self, task_id: str = "") -> builtins.list[ApprovalRequest]:
+        """Returns the pending approvals, oldest first. With `task_id`, only that of this task."""
+        return operations.list_approvals(self._engine, task_id)
+
     def approve(
         self,
         task_id: str,
@@ -441,6 +524,7 @@ class TasksAPI(APIBase):
         note: str = "",
         value: Any = None,
         key: str = "",
+        request: str = "",
     ) -> None:
         """Approves what a task waits for, so that it goes on.
 
@@ -448,22 +532,32 @@ class TasksAPI(APIBase):
         value: what the task receives.
         key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
             Default: the one that it waits for now.
+        request: the `id` of the request from `approvals()` that the person has seen.
 
-        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
+        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval, or for
+        another one than `key` or `request` names.
         """
+        answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
         features.load_operation("answer_approval")(
-            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
+            self._engine, task_id, step, approved=True, **answer
         )
 
     def reject(
-        self, task_id: str, step: str = "", *, by: str = "", note: str = "", key: str = ""
+        self,
+        task_id: str,
+        step: str = "",
+        *,
+        by: str = "",
+        note: str = "",
+        key: str = "",
+        request: str = "",
     ) -> None:
         """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
 
         Arguments and errors are those of `approve`.
         """
         features.load_operation("answer_approval")(
-            self._engine, task_id, step, approved=False, by=by, note=note, key=key
+            self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
         )
 
     def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
@@ -489,3 +583,5 @@ class TasksAPI(APIBase):
         """Sends what is pending, and stops waiting for results."""
         self._batcher.close()
         self._completions.close()
+        if streams := self._streams.get("output"):
+            streams.close()

@@ -1,4 +1,4 @@
-"""Executes in Redis what handlers ask of their context: checkpoints, new tasks, results of others.
+"""Executes in Redis what handlers ask of their context: steps, checkpoints, spawns and waits.
 
 All runs of a child share one backend, which uses the worker's engine on the event loop. Handlers in
 threads hand their calls over, and block.
@@ -12,28 +12,41 @@ import math
 import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
-from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
+from coordq.errors import (
+    BlobStoreUnavailable,
+    BudgetExceeded,
+    CoordqError,
+    RedisUnreachable,
+    StaleClaim,
+    TaskCancelled,
+)
 from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
+from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
+from coordq.work.tasks.calls.steps import StoredStep
 from coordq.work.tasks.options import to_seconds
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
-from coordq.work.worker.executor.input_loader import read_records
+from coordq.work.worker.executor.execution import SUSPENDED
+from coordq.work.worker.executor.spending import SpendingRecorder
+from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import Edge, PlannedStep
@@ -45,6 +58,7 @@ SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
 BLOCKED_S: Final = 0.1
 """A thread that waits longer, as for room in a queue, lets another one start."""
+OUTAGE_PAUSE_S: Final = 0.5
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
 
@@ -53,13 +67,20 @@ class ContextBackend:
     """See `ContextBackendProtocol`. stop: called with a claim's member and the reason."""
 
     def __init__(
-        self, engine: Callable[[], AsyncEngine], *, stop: Callable[[str, str], Any]
+        self,
+        engine: Callable[[], AsyncEngine],
+        threads: ThreadPool,
+        *,
+        stop: Callable[[str, str], Any],
     ) -> None:
         self._get = engine
         self._stop = stop
+        self.run_in_thread = threads.call
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._pid = os.getpid()
+        self.spending = SpendingRecorder(lambda: self._engine)
+        self.book_spending, self.check_budget = self.spending.try_to_book, self.spending.check
 
     @cached_property
     def _engine(self) -> AsyncEngine:
@@ -69,13 +90,55 @@ class ContextBackend:
     def _task_builder(self) -> TaskBuilder:
         return TaskBuilder(self._engine.shards)
 
-    async def checkpoint(self, claim: Any, body: bytes, /) -> None:
+    async def checkpoint(self, claim: Any, body: bytes, /, *, forget_steps: bool = False) -> None:
         """Save a state. If the claim is lost, the run is stopped instead."""
-        if not await self._engine.run(task_data.checkpoint(claim.key, body)):
+        call = task_data.checkpoint(claim.key, body, forget_steps=forget_steps)
+        if not await self._engine.run(call):
             await self._lost(claim)
+
+    async def store_blob(self, claim: Any, body: bytes, /) -> bytes:
+        """Return what Redis holds for a value of the claim's task: a reference, if it is large."""
+        return await blobs.store(self._engine, claim.id, body, f"The result of task {claim.name!r}")
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """Return the value for what `store_blob` has returned."""
+        return await blobs.load(self._engine, text)
+
+    async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
+        """The steps that earlier runs have stored."""
+        return await operations.get_steps(self._engine, claim.id)
+
+    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
+        """The result of a stored step, as JSON."""
+        return await self.load_blob(step.body)
+
+    async def store_step(self, claim: Any, step: StoredStep, /) -> None:
+        """Store a step, after an outage if need be. If the claim is lost, stop the run."""
+        what = f"The result of step {step.key!r}"
+        body = await _outlast_outage(blobs.store, self._engine, claim.id, step.body, what)
+        if not await _outlast_outage(self.spending.book, claim, step._replace(body=body)):
+            await self._lost(claim)
+
+    async def emit(self, claim: Any, serial: int, step: str, index: int, chunk: bytes, /) -> None:
+        """Store a chunk, after an outage if need be. If the claim is lost, stop the run."""
+        from coordq.work.tasks.output.calls import emit
+
+        if not await _outlast_outage(self._engine.run, emit(claim.key, serial, step, index, chunk)):
+            await self._lost(claim)
+
+    def cancel_branches(self, claim: Any, /) -> None:
+        """Cancel what a suspended handler still awaits beside the caller."""
+        self._stop(claim.key, SUSPENDED)
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
+        try:
+            await self.check_budget(claim, f"Task {child.key!r}")
+        except BudgetExceeded:
+            shard = shard_of(claim.id)
+            spawned = keys.spawned(keys.root(self._engine.namespace, shard), claim.id)
+            if not await self._engine.execute(shard, "HEXISTS", spawned, f"k:{child.key}"):
+                raise
         if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
             await self.keep_tasks(claim, remote)
             await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
@@ -93,39 +156,36 @@ class ContextBackend:
         if claim.spec.flow and not child.detached:
             from coordq.work.worker.executor.flow_calls import add_step
 
-            call = add_step(claim, child, task_id)
+            call = await add_step(self._engine, claim, child, task_id)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
         options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
+        delay_s = to_seconds("delay", options.pop("delay", 0)) if child.after else 0
+        order = self._task_builder.build(name, args, options, near=claim.id)
+        if not child.after:
+            task_id = child_id(claim.id, child.key, shard_of(order.id))
+        template = order.template.for_child_of(claim.id, claim.spec)
+        order = await blobs.store_args(self._engine, order._replace(id=task_id, template=template))
         if child.after:
             from coordq.work.worker.executor.flow_calls import add_waiting_task
 
-            delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
-            order = self._task_builder.build(name, args, options, near=claim.id)
-            if order.template.spec.unique:
-                raise InvalidOption(
-                    "unique= cannot be combined with after=: a task that waits holds no unique "
-                    "key. Call ctx.wait_for first, and then spawn.",
-                    option="unique",
-                )
-            order = order._replace(id=task_id)
-            call = add_waiting_task(order, child, delay_ms=delay_ms)
+            call = add_waiting_task(order, child, delay_ms=math.ceil(delay_s * 1000))
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
-        order = self._task_builder.build(name, args, options, near=claim.id)
-        task_id = child_id(claim.id, child.key, shard_of(order.id))
-        order = order._replace(id=task_id)
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
-            await self._flush_outbox(claim, [task_id])
+            await self._flush_outbox(claim.id, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
         receipt = await operations.enqueue(self._engine, order, make_call)
+        if shard_of(task_id) != shard_of(claim.id):
+            # its budgets must learn that it needs them before this task can release them
+            await self._flush_outbox(task_id, order.template.spec.inherited_budgets)
         return receipt.id
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
@@ -134,12 +194,12 @@ class ContextBackend:
         for page in chunks(ids):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
-        await self._flush_outbox(claim, ids)
+        await self._flush_outbox(claim.id, ids)
 
-    async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
-        """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
-        for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
-            await flush_outbox(self._engine, shard_of(claim.id), shard)
+    async def _flush_outbox(self, sender: str, ids: Sequence[str]) -> None:
+        """Pass on the outbox from the shard of one task to those of others now."""
+        for shard in set(map(shard_of, ids)) - {shard_of(sender)}:
+            await flush_outbox(self._engine, shard_of(sender), shard)
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
@@ -147,6 +207,7 @@ class ContextBackend:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
         from coordq.work.flows.calls import add_tasks
 
+        steps = await blobs.store_flow_args(self._engine, steps)
         try:
             for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
@@ -160,7 +221,7 @@ class ContextBackend:
         try:
             wanted = next(plan)
             while True:
-                wanted = plan.send(await read_records(self._engine, wanted))
+                wanted = plan.send(await blobs.read_with_results(self._engine, wanted))
         except StopIteration as end:
             found: dict[str, ParentOutcome] = end.value
         return {one: (stands.get(one, one), outcome) for one, outcome in found.items()}
@@ -192,6 +253,14 @@ class ContextBackend:
         self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
+
+
+async def _outlast_outage(send: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+    """Repeat a call until it is answered. An error would make the step run, and be paid, again."""
+    while True:
+        with suppress(RedisUnreachable, BlobStoreUnavailable):
+            return await send(*args)
+        await asyncio.sleep(OUTAGE_PAUSE_S)
 
 
 def _queue_of(child: SpawnRequest) -> object:

@@ -20,13 +20,14 @@ from contextlib import suppress
 from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments
+from coordq.errors import CoordqError, InvalidArguments, Refused
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -68,6 +69,20 @@ _NO_REPORTER: Final = NullReporter()
 """For messages, whose progress nobody reads."""
 
 _log: Final = logging.getLogger("coordq.worker")
+_executors: Final[WeakSet[Executor]] = WeakSet()
+
+
+def current_context() -> Context | None:
+    """The context of the task that is calling, for integrations; None outside tasks.
+
+    It is looked up when it is needed, so that other tasks pay nothing for it. Raises Refused
+    (no-durable-context) in a thread, where the methods of the context cannot be awaited.
+    """
+    for claim in current_claims.get():
+        for executor in tuple(_executors):
+            if ctx := executor.context_of(claim):
+                return ctx
+    return None
 
 
 class _ExecutionMode:
@@ -127,7 +142,7 @@ class Executor:
         self._chance = chance
         self._threads = ThreadPool(threads) if isinstance(threads, int) else threads
         self._middleware = MiddlewareChain(self._threads, grace_s=grace_s)
-        self._context_backend = engine and ContextBackend(engine, stop=self.cancel)
+        self._context_backend = engine and ContextBackend(engine, self._threads, stop=self.cancel)
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
@@ -137,6 +152,20 @@ class Executor:
         )
         self._modes: dict[str, _ExecutionMode] = {}
         self._running: dict[str, Execution] = {}
+        _executors.add(self)
+
+    def context_of(self, claim: Claim) -> Context | None:
+        """See `current_context`. It makes one for a handler that has no parameter `ctx`."""
+        run = self._running.get(claim.key)
+        if run is None or run.claim is not claim or run.handler.handles_messages:
+            return None
+        if not run.handler.is_async or run.task.get_loop() is not asyncio.get_running_loop():
+            raise Refused(
+                f"Task {claim.name!r} runs an agent in a thread, where its steps cannot be stored. "
+                "Make the handler or the tool async, and await the run of the agent.",
+                code="no-durable-context",
+            )
+        return run.ctx or self._context(run)
 
     def is_running(self, member: str) -> bool:
         """Whether the claim with this key runs here."""
@@ -162,6 +191,8 @@ class Executor:
             await self._middleware.notify(hooks, "before_worker_shutdown")
         await self._batcher.close()
         await self._middleware.close()
+        if self._context_backend:
+            await self._context_backend.spending.close(self.grace_s)
         self._threads.close()
 
     def _all_hooks(self) -> list[Hooks]:
@@ -217,15 +248,21 @@ class Executor:
                 pass
         if run.ctx is None or run.ctx.spent is None or outcome is None:
             return outcome
+        await self._book_budgets(claim)
         return replace(outcome, units=run.ctx.spent)
 
-    async def refuse(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
-        """The outcome of a claim whose arguments cannot be loaded, without a run."""
+    async def _book_budgets(self, claim: Claim) -> None:
+        """Book a run's spending before those who wait for it go on. Limits get the outcome."""
+        if self._context_backend and claim.spec.budget_owners(claim.id):
+            await self._context_backend.book_spending(claim)
+
+    async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
+        """The outcome of a claim whose arguments cannot be loaded, or result cannot be stored."""
         mode = self._modes.get(claim.name) or self._mode_of(claim.name)
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._call_end_hooks(run, outcomes.invalid_arguments(claim, error), error)
+        return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
 
     def _mode_of(self, name: str) -> _ExecutionMode | None:
         handler = self.handlers.get(name)
@@ -253,16 +290,19 @@ class Executor:
         if timeout_ms:
             run.set_timeout(timeout_ms)
         if not mode.simple:
-            if handler.validate_by:
-                return await self._run_validated(run, arguments)
-            return await self._run_with_middleware(run, arguments)
-        if mode.wants_context:
-            value = await handler.fn(self._context(run), **arguments)
-        else:
-            value = await handler.fn(**arguments)
-        if run.reason is None and run.ctx is None:
-            return self._succeeded(run, value)
-        return await self._returned(run, value)
+            run_it = self._run_validated if handler.validate_by else self._run_with_middleware
+            return await run_it(run, arguments)
+        try:
+            if mode.wants_context:
+                value = await handler.fn(self._context(run), **arguments)
+            else:
+                value = await handler.fn(**arguments)
+        except Exception:
+            if run.ctx is not None:
+                await run.ctx.finish_steps()
+            raise
+        is_plain = run.reason is None and run.ctx is None
+        return self._succeeded(run, value) if is_plain else await self._returned(run, value)
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
         """The outcome of a run whose arguments do not fit its handler."""
@@ -285,7 +325,7 @@ class Executor:
 
     async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
         """Run a handler whose result counts only when a second agent agrees."""
-        body = result_validation.saved_result(run.claim)
+        body = saved = result_validation.saved_result(run.claim)
         if body is None:
             outcome = await self._run_with_middleware(run, arguments)
             if outcome is None or outcome.kind != "succeeded":
@@ -296,6 +336,12 @@ class Executor:
         spent = None if run.ctx is None else run.ctx.spent
         ctx = self._context(run, awaited=True)
         ctx.spent = spent
+        backend = self._context_backend
+        if saved is None:
+            stored = await backend.store_blob(run.claim, body) if backend else body
+            await ctx.checkpoint({result_validation.MARK: stored.decode()})
+        elif backend:
+            body = await backend.load_blob(saved)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
@@ -313,18 +359,22 @@ class Executor:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, None)
+        if run.ctx is not None:
+            await run.ctx.finish_output()
         return self._succeeded(run, value)
 
     def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
         body = run.handler.dump_result(value)
-        if len(body) > self._result_max:
-            raise outcomes.too_large(run.claim.name, len(body), self._result_max)
+        most = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
+        if len(body) > most:
+            raise outcomes.result_too_large(run.handler, len(body), most)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 
     def _context(
         self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
     ) -> Context:
         claim, handler = run.claim, run.handler
+        backend = None if handler.handles_messages else self._context_backend
         ctx = run.ctx = Context(
             claim,
             agent=handler.agent.name,
@@ -332,9 +382,11 @@ class Executor:
             reporter=reporter or (_NO_REPORTER if handler.handles_messages else self.reporter),
             client_provider=self._provider,
             deadline=run.deadline(),
-            backend=None if handler.batch or handler.handles_messages else self._context_backend,
+            backend=None if handler.batch else backend,
+            on_spend=backend.spending.report if backend else None,
             unavailable_reason=_BATCHED if handler.batch else "",
             asynchronous=handler.is_async or awaited,
+            main_task=run.task,
             max_attempts=outcomes.attempts_of(claim, handler),
         )
         return ctx
@@ -343,7 +395,7 @@ class Executor:
         """Run the handler in a process of its own, which applies dependencies and middleware."""
         source = run.handler.source
         targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
-        return await run_isolated(
+        outcome = await run_isolated(
             run.claim,
             replace(self._isolation, targets=targets),
             reporter=self.reporter,
@@ -351,6 +403,9 @@ class Executor:
             result_max=self._result_max,
             on_outcome=run.mark_ended,
         )
+        if outcome is not None and outcome.units is not None:
+            ctx.spend(outcome.units)  # in case the process could not reach Redis
+        return outcome
 
     # Outcomes
 
@@ -374,8 +429,8 @@ class Executor:
                 return None
             case "shutdown":
                 return outcomes.released(run.claim)
-            case None if run.suspension is not None:
-                return await self._suspended(run, error)
+            case None | "suspended" if run.suspension is not None:
+                return await self._suspended(run, error or run.suspension)
             case None:
                 cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
                 outcome = self._judge(run, cause, "exception")

@@ -1,0 +1,97 @@
+"""Calls that store and read the steps of a task."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.call import Call
+from coordq.errors import PayloadTooLarge, UnrecognizedData
+from coordq.work.tasks.blobs.model import read_value
+from coordq.work.tasks.model import task_not_found
+
+STEPS_MAX: Final = 10_000
+"""How many steps a task may have. Each of its runs reads them all."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepRecord(JSONFields):
+    """A step that a task has completed."""
+
+    key: str
+    """The key of the step. Inside another step it is `<outer key>#<occurrence>/<key>`."""
+    occurrence: int
+    """Its number among the steps with this key, from 1."""
+    attempt: int
+    """The attempt of the task in which it ran."""
+    duration_ms: float
+    cost: float
+    """What it reported with `ctx.spend`."""
+    result: Any
+    """What its function returned, as plain JSON."""
+
+
+class StoredStep(NamedTuple):
+    """A step as Redis holds it: a line with a JSON list of the first fields, then the result."""
+
+    key: str
+    occurrence: int
+    attempt: int
+    duration_ms: float
+    cost: float
+    check: str
+    """A digest that the arguments of a later run must have; "" for any."""
+    body: bytes
+
+    @property
+    def id(self) -> str:
+        """What identifies it within its task."""
+        return f"{self.key}#{self.occurrence}"
+
+    def record(self, body: bytes) -> StepRecord:
+        """What users see of it. body: its result as JSON."""
+        return StepRecord(*self[:5], read_value(body))
+
+
+def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
+    """Store a step. The reply is False when the claim is lost, and raises PayloadTooLarge.
+
+    total: what the run has spent so far, to be booked first.
+    """
+
+    def read(reply: Any) -> bool:
+        if reply < 0:
+            raise PayloadTooLarge(
+                f"Step {step.key!r} was not stored, since a task has at most {STEPS_MAX:,} steps. "
+                "Divide the work among tasks with ctx.spawn."
+            )
+        return bool(reply)
+
+    text = json.dumps(step[:-1]).encode() + b"\n" + step.body
+    args = claim_key, json.dumps(step.id), text, STEPS_MAX, "" if total is None else total
+    return Call("tasks/store_step", shard_of(claim_key), args, read)
+
+
+def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
+    """Read a page of steps in the order of their completion, and whether there are more.
+
+    The reply raises TaskNotFound, UnrecognizedData.
+    """
+
+    def read(reply: Any) -> tuple[list[StoredStep], bool]:
+        if not reply:
+            raise task_not_found(task_id)
+        try:
+            lines = [text.split(b"\n", 1) for text in reply[1:]]
+            steps = [StoredStep._make([*read_json(facts), body]) for facts, body in lines]
+        except (*READ_ERRORS, AttributeError) as error:
+            raise UnrecognizedData(
+                f"The steps of task {task_id} were not written by coordq.", id=task_id
+            ) from error
+        return steps, reply[0] == 1
+
+    return Call("tasks/get_steps", shard_of(task_id), (task_id, skip), read)
