@@ -47,9 +47,9 @@ class StepCall:
     """Its key, after the id of its parent if it has one."""
     occurrence: int = 0
     check: str = ""
-    """A digest of its arguments, if an earlier step has failed; after "~" if that had another key.
-    It may succeed in the next run and lead the handler elsewhere, and this result must not go to
-    another call."""
+    """A digest of its arguments, if an earlier step has failed; after "~" if that had another key,
+    and after its id if it was the call just before. It may succeed in the next run and lead the
+    handler elsewhere. The check shows most such cases, but not all."""
     caller: object = None
     was_passed: bool = False
     """Whether its caller went on to other steps after it had failed."""
@@ -93,6 +93,7 @@ class Steps:
         self._idle = asyncio.Event()
         self._failed: list[StepCall] = []
         self._replayed: set[str] = set()
+        self._last: StepCall | None = None
         self._closed = False
 
     @property
@@ -113,6 +114,7 @@ class Steps:
         parent, call = self.current, (fn, args, kwargs)
         step = StepCall(key, call, parent, f"{parent.id}/{key}" if parent else key)
         step.caller = running_task() or threading.current_thread()
+        before, self._last = self._last, step
         count = partial(self._waits.count, f"step {key}", "step", key, inside=parent)
         if failed := parent.failed if parent else self._failed:
             step.check = value_digest(call[1:])
@@ -126,7 +128,8 @@ class Steps:
             for one in failed:
                 one.was_passed |= one.key != key and one.caller is step.caller
             if all(one.key != key for one in failed):
-                step.check = _OTHER_KEY + step.check
+                replaces = f"{before.id} " if before and before in failed else ""
+                step.check = _OTHER_KEY + replaces + step.check
             elif not any(call[1:]):  # a lambda, whose arguments cannot be compared
                 raise ambiguous_key("step", key, _AFTER_FAILURE, or_else=", or pass it arguments")
         step.occurrence = count()
@@ -200,7 +203,10 @@ class Steps:
             # the next call of the key that failed, a loop is in another round than it was.
             earlier = takewhile(lambda one: one is not stored, self._stored.values())
             skipped = [one for one in (*earlier, stored) if one.id not in self._replayed]
-            if any(one.check[:1] not in {"", _OTHER_KEY} for one in skipped):
+            # So it is if this was the fallback of one step, and is now that of another.
+            then, now = (one.check.rpartition(" ")[0] for one in (stored, step))
+            has_moved = then and now and then != now
+            if has_moved or any(one.check[:1] not in {"", _OTHER_KEY} for one in skipped):
                 raise ambiguous_key("step", step.key, _AFTER_FAILURE)
         self._replayed.add(step.id)
         return await self._backend.step_result(self._claim, stored)

@@ -352,6 +352,27 @@ def test_a_step_that_is_being_stored_has_not_failed(client: Client) -> None:
     assert [step.occurrence for step in client.tasks.steps(handle.id)] == [1, 2]
 
 
+def test_the_fallback_of_one_round_is_not_given_to_another(client: Client) -> None:
+    """In the second run only the second round fails, so its fallback is the first of that key."""
+
+    async def primary(what: str) -> str:
+        if what == "b" or not calls:
+            raise ConnectionError
+        return what
+
+    async def handler(ctx: Context) -> list[str]:
+        found = []
+        for what in "ab":
+            try:
+                found.append(await ctx.step("primary", primary, what))
+            except ConnectionError:
+                found.append(await ctx.step("fallback", pay, what))
+        await ctx.sleep(0.01)
+        return found
+
+    assert failure(start(client, handler))[:2] == ("ambiguous-key", 1)
+
+
 def test_the_result_of_a_fallback_is_not_given_to_another_call(client: Client) -> None:
     """In the second run the first step succeeds, so the second of that key is another call."""
     call = failing_once()
