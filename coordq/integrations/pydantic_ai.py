@@ -8,8 +8,7 @@ responses. Stored tasks depend on these keys, so they must not change.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -18,6 +17,7 @@ from typing import Any, Final
 from coordq.base.content_hash import digest
 from coordq.base.names import KEY_MAX
 from coordq.errors import ApprovalRejected, InvalidInput
+from coordq.work.handlers.steps import set_temporarily
 from coordq.work.handlers.wait_state import REPLAYED
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.worker.executor.executor import current_context
@@ -116,7 +116,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
         try:
-            with _setting(_completed, Counter()), durable.replay_scope():
+            with set_temporarily(_completed, Counter()), durable.replay_scope():
                 return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
             if durable.is_non_retryable(error):
@@ -127,7 +127,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         is_step = call["tool_def"].durable is not False
         prefix = "" if is_step else _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
         try:
-            with _setting(_tool_call, prefix):
+            with set_temporarily(_tool_call, prefix):
                 return await super().wrap_tool_execute(ctx, **call)
         except InvalidInput as error:
             if error.code != "inside-step" or not is_step:
@@ -255,12 +255,3 @@ def _text_of(event: ai.AgentStreamEvent) -> str:
     if isinstance(event, ai.PartDeltaEvent) and isinstance(event.delta, ai.TextPartDelta):
         return event.delta.content_delta
     return ""
-
-
-@contextmanager
-def _setting(variable: ContextVar[Any], value: object) -> Iterator[None]:
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)

@@ -146,8 +146,8 @@ class _Recorder:
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
         return ()
 
-    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
-        return step.body
+    async def load_blob(self, text: bytes, /) -> bytes:
+        return text
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         self.steps.append((step.key, read_json(step.body)))

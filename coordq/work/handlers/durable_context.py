@@ -78,8 +78,8 @@ class ContextBackendProtocol(Protocol):
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:
         """The steps that earlier runs have stored."""
 
-    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
-        """The result of one of these steps, as JSON."""
+    async def load_blob(self, text: bytes, /) -> bytes:
+        """The JSON of a stored result, which is read from the blob store if it is large."""
 
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         """Store a step; if the claim is lost, the run is stopped."""
@@ -295,9 +295,8 @@ class DurableContext:
         waits, step = self._waits_of_run(), self._step
         name = key or (task if isinstance(task, str) else task.name)
         number = waits.count(f"spawn {name}", "spawn", key, inside=step)
-        child_key = f"{step.id}/" if step else ""
-        child_key += name if number == 1 else f"{name}#{number}"
-        child_key = waits.key_for_flow_end(child_key)
+        numbered = name if number == 1 else f"{name}#{number}"
+        child_key = waits.key_for_flow_end(f"{step.id}/{numbered}" if step else numbered)
         child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
 
         async def spawn(backend: ContextBackendProtocol) -> str:
@@ -408,7 +407,10 @@ class DurableContext:
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
     async def finish_steps(self, *, reopen: bool = False) -> None:
-        """Let the running steps end, and no others begin; reopen: until then. For the executor."""
+        """Wait until the running steps have ended, and refuse new ones. For the executor.
+
+        reopen: accept new steps again afterwards.
+        """
         if self._steps is not None:
             await self._steps.close(reopen=reopen)
 

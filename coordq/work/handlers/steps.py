@@ -140,7 +140,7 @@ class Steps:
         fn, args, kwargs = step.call
         if (body := await self._begin(step)) is None:
             try:
-                with _inside(step):
+                with set_temporarily(_current, step):
                     if inspect.iscoroutinefunction(fn):
                         value = fn(*args, **kwargs)
                     else:
@@ -156,7 +156,7 @@ class Steps:
         fn, args, kwargs = step.call
         if (body := self._backend.run_blocking(self._begin(step))) is None:
             try:
-                with _inside(step):
+                with set_temporarily(_current, step):
                     value = fn(*args, **kwargs)
                 body = _dump(step, value)
             finally:
@@ -209,7 +209,7 @@ class Steps:
             if has_moved or any(one.check[:1] not in {"", _OTHER_KEY} for one in skipped):
                 raise ambiguous_key("step", step.key, _AFTER_FAILURE)
         self._replayed.add(step.id)
-        return await self._backend.step_result(self._claim, stored)
+        return await self._backend.load_blob(stored.body)
 
     async def _end(self, step: StepCall, body: bytes | None) -> None:
         """Stores a result. None: the step has failed."""
@@ -244,13 +244,14 @@ class Steps:
 
 
 @contextmanager
-def _inside(step: StepCall) -> Iterator[None]:
-    token = _current.set(step)
+def set_temporarily(variable: ContextVar[Any], value: object) -> Iterator[None]:
+    """Sets a context variable until the end of the block."""
+    token = variable.set(value)
     try:
         yield
     finally:
         with suppress(ValueError):  # the garbage collector closes a run in another context
-            _current.reset(token)
+            variable.reset(token)
 
 
 def _is_equal(one: object, other: object) -> bool:

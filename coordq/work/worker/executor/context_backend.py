@@ -108,10 +108,6 @@ class ContextBackend:
         """The steps that earlier runs have stored."""
         return await operations.get_steps(self._engine, claim.id)
 
-    async def step_result(self, claim: Any, step: StoredStep, /) -> bytes:
-        """The result of a stored step, as JSON."""
-        return await self.load_blob(step.body)
-
     async def store_step(self, claim: Any, step: StoredStep, /) -> None:
         """Store a step, after an outage if need be. If the claim is lost, stop the run."""
         what = f"The result of step {step.key!r}"
