@@ -39,10 +39,11 @@ class HistoryBuilder:
         detail: str = "",
         queue: str = "default",
         shard: int = 0,
+        name: str = "quick",
     ) -> None:
         """Something happens in Redis."""
         self.ms += 1
-        event = Event(f"{self.ms}-0", shard, subject, kind, version, fence, queue, "quick", detail)
+        event = Event(f"{self.ms}-0", shard, subject, kind, version, fence, queue, name, detail)
         self.history.events.setdefault(shard, []).append(event)
 
     def wait(self, ms: int) -> None:

@@ -307,6 +307,20 @@ def test_each_rule_finds_its_violations(build: BuildHistory, rule: str) -> None:
 # -- failovers -------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("reason", "is_stuck"), [("poison", False), ("error", True)])
+def test_an_order_may_wait_for_an_approver_that_was_given_up(reason: str, is_stuck: bool) -> None:
+    """After three crashes the approver is a dead letter, as guaranteed, and nobody answers."""
+    builder, approver = HistoryBuilder(), A[:-1] + "v"
+    for version, kind in enumerate(("ready", "running", "suspended"), 1):
+        builder.event(A, kind, version, 10, name="order")
+    for version, kind in enumerate(("ready", "running", "failed"), 1):
+        builder.event(approver, kind, version, 11, name="approver", detail=reason)
+
+    found = {(one.rule, one.subject) for one in check(builder.history).violations}
+
+    assert (("stuck", A) in found) is is_stuck
+
+
 def test_a_task_lost_by_a_failover_is_excused_and_counted() -> None:
     """Asynchronous replication guarantees no more; the report says how many there were."""
     history = History(

@@ -182,6 +182,17 @@ def test_events_lost_by_a_failover_leave_the_history(tmp_path: Path) -> None:
     assert history.rollbacks[0] == [(9, 9)]
 
 
+def test_events_that_were_not_read_again_after_a_failover_are_a_gap(tmp_path: Path) -> None:
+    """Otherwise they would count as lost, and their tasks as breaking every rule."""
+    journal = Journal(tmp_path / "tail-0.journal")
+    for at in ("1-0", "5-0", "6-0", "9-0"):
+        journal.write("event", at, *EVENT[2:])
+    journal.write("rewind", "5-0")
+    journal.write("event", "6-0", *EVENT[2:])
+
+    assert read_history(tmp_path).gaps == ["shard 0: from 5-0 to 6-0"]
+
+
 def test_a_traceback_in_a_log_is_part_of_the_history(tmp_path: Path) -> None:
     """Otherwise a process that was restarted after a bug would go unnoticed."""
     (tmp_path / "worker-1.log").write_text(
@@ -259,6 +270,26 @@ def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) 
 
     records = [line[0] if line[0] == "gap" else line[7] for line in lines(path)]
     assert records == ["one", "gap", "three"]
+
+
+@pytest.mark.integration
+def test_a_tailer_starts_again_after_a_rollback(
+    redis_url: str, namespace: str, tmp_path: Path
+) -> None:
+    """Its last entry is gone, as after a failover; what is left is read a second time."""
+    path, key = tmp_path / "tail-0.journal", f"cq:{{{namespace}.0}}:events"
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        client.tasks.enqueue("one")
+        client.tasks.enqueue("two")
+        tailer = start_tailer(redis_url, namespace, path)
+        wait_until(lambda: path.exists() and len(list(lines(path))) == 2, what="two events")
+        client.engine.execute(0, "XDEL", key, list(lines(path))[1][1])
+        client.tasks.enqueue("three")
+        tailer.send_signal(signal.SIGTERM)
+        tailer.wait(60)
+
+    history = read_history(tmp_path)
+    assert ([event.name for event in history.events[0]], history.gaps) == (["one", "three"], [])
 
 
 def test_threads_of_a_process_share_its_journal(tmp_path: Path) -> None:

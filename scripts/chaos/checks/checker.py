@@ -72,13 +72,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from chaos.checks.agent_runs import check_agent_runs
+from chaos.checks.agent_runs import ID_TIME, check_agent_runs
 from chaos.checks.answers import check_answers
 from chaos.checks.blame import check_blame
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
 from chaos.checks.failures import check_failures
-from chaos.checks.flows import check_flows, never_started
+from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, never_started
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
@@ -154,8 +154,9 @@ def _lost(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Viol
 
 def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     final = history.final_state
+    unanswered = _orders_without_approver(timelines)
     for task_id, timeline in timelines.items():
-        if not timeline.ended:
+        if not timeline.ended and task_id not in unanswered:
             lease = (
                 " under a lease" if any(task_id in violation for violation in final.leases) else ""
             )
@@ -169,6 +170,20 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
         task_id = member.partition("|")[0][-22:]
         if task_id not in final.open_tasks and not _is_expiry(member, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
+
+
+def _orders_without_approver(timelines: dict[str, TaskTimeline]) -> set[str]:
+    """Orders that rightly still wait, since their approver was given up after three crashes."""
+    poisoned = {
+        task_id[ID_TIME]
+        for task_id, one in timelines.items()
+        if (one.name, one.detail) == ("approver", CRASHED_TOO_OFTEN)
+    }
+    return {
+        task_id
+        for task_id, one in timelines.items()
+        if (one.name, one.last) == ("order", "suspended") and task_id[ID_TIME] in poisoned
+    }
 
 
 def _is_expiry(member: str, timelines: dict[str, TaskTimeline]) -> bool:

@@ -54,13 +54,11 @@ class Tailer:
 
     def _copy_page(self) -> int:
         """Copies one page; returns the number of entries."""
-        after = self._last or b"-"
-        entries = self._engine.execute(self._shard, "XRANGE", self._key, after, "+", "COUNT", PAGE)
-        if self._last:
-            if not entries or entries[0][0] != self._last:
-                self._handle_missing_entry()
-                return PAGE
+        entries = self._read(self._last or b"-")
+        if self._last and entries and entries[0][0] == self._last:
             entries = entries[1:]
+        elif self._last:
+            entries = self._start_again()
         lines: list[tuple[object, ...]] = []
         for entry in entries:
             lines += [_fields(event) for event in read_entry(self._shard, entry)]
@@ -69,15 +67,23 @@ class Tailer:
             self._last = entries[-1][0]
         return len(entries)
 
-    def _handle_missing_entry(self) -> None:
-        """Records why the last entry is missing, and starts from the oldest entry again."""
-        entries = self._engine.execute(self._shard, "XRANGE", self._key, "-", "+", "COUNT", 1)
+    def _read(self, since: bytes) -> Any:
+        return self._engine.execute(self._shard, "XRANGE", self._key, since, "+", "COUNT", PAGE)
+
+    def _start_again(self) -> Any:
+        """Records why the last entry is missing, and returns the oldest page.
+
+        The record names the first entry of this very page. With a second read, the stream could be
+        trimmed in between, and the history would drop events that are never read again.
+        """
+        entries = self._read(b"-")
         oldest, last = (entries[0][0] if entries else b"0-0").decode(), self._last.decode()
         if position(oldest) <= position(last):
             self._journal.write("rewind", oldest)
         else:
             self._journal.write("gap", last, oldest)
         self._last = b""
+        return entries
 
 
 def _fields(event: Any) -> tuple[object, ...]:

@@ -225,7 +225,11 @@ def _run_of(history: History, task_id: str, fence: int) -> TaskRun:
 
 def _read_events(history: History, shard: int, records: Iterable[list[str]]) -> None:
     events = history.events.setdefault(shard, [])
+    rewound_to = ""
     for line in records:
+        if rewound_to and line[1] != rewound_to:
+            history.gaps.append(f"shard {shard}: from {rewound_to} to {line[1]}")
+        rewound_to = line[1] if line[0] == "rewind" and line[1] != "0-0" else ""
         match line:
             case ["event", at, kind, subject, version, fence, queue, name, detail]:
                 head = intern(kind), int(version), int(fence), intern(queue), intern(name)

@@ -15,8 +15,8 @@ from coordq.work.tasks.backoff import Backoff
 BACKOFF: Final = Backoff(base=0.1, max=1.0)
 PERSISTENT: Final[dict[str, Any]] = {"backoff": BACKOFF, "max_attempts": 50}
 """Options of tasks that write to Redis: a full Redis refuses that, which costs an attempt."""
-AGENT_RUN: Final[dict[str, Any]] = PERSISTENT | {"result_ttl": 300}
-"""Options of the tasks of `agent_runs`, which may be read long after their end."""
+AGENT_RUN: Final[dict[str, Any]] = PERSISTENT | {"result_ttl": 3600}
+"""Options of the tasks of `agent_runs`. On a busy machine, their reader is many minutes behind."""
 AMPLE_BUDGET: Final = 1_000_000
 MADE_BY_HANDLERS: Final = frozenset(
     {"charge", "approver", "canceller", "grandchild", "unreliable", "operator"}
