@@ -308,7 +308,9 @@ def test_each_rule_finds_its_violations(build: BuildHistory, rule: str) -> None:
 
 
 @pytest.mark.parametrize(("reason", "is_stuck"), [("poison", False), ("error", True)])
-def test_an_order_may_wait_for_an_approver_that_was_given_up(reason: str, is_stuck: bool) -> None:
+def test_an_order_may_wait_for_an_approver_that_was_given_up(
+    reason: str, *, is_stuck: bool
+) -> None:
     """After three crashes the approver is a dead letter, as guaranteed, and nobody answers."""
     builder, approver = HistoryBuilder(), A[:-1] + "v"
     for version, kind in enumerate(("ready", "running", "suspended"), 1):
