@@ -317,7 +317,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-certificate": (
             "A certificate does not prove its verdict. Do not act on the verdict."
         ),
-        "invalid-cursor": "`after` is not a cursor of this task's output. Pass that of an item.",
+        "invalid-cursor": "The cursor is not of this output or list. Pass one that it returned.",
         "invalid-decision": (
             "A request for a verdict does not fit the list of judges. Correct it. Facts: "
             "list_version."

@@ -138,6 +138,11 @@ def needed_by(root: str, task_id: str) -> str:
     return f"{root}needed-by:{task_id}"
 
 
+def history(root: str, hour: int | str) -> str:
+    """Counts of outcomes for each minute of an hour: STRING, expires, see lua/lib/queue.lua."""
+    return f"{root}history:{hour}"
+
+
 def log(root: str, task_id: str) -> str:
     """A task's log lines: LIST, capped, expires."""
     return f"{root}log:{task_id}"

@@ -61,11 +61,14 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   local first = reserve_fences(#tasks)
   local sets, leases, reply, members, starts = {}, {}, {}, {}, {}
   local expiry = string.format('%.0f', now + lease_ms)
+  local all_waited_ms = 0
   for i, task in ipairs(tasks) do
     change_counter(task.queue, 'ready', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
     change_counter(task.queue, 'running', 1)
     change_counter(task.queue, 'started', 1)
+    local ready_ms = task.since == '0' and ready_ms_of(task.id) or task.since + 0
+    if ready_ms < now then all_waited_ms = all_waited_ms + now - ready_ms end
     task.state, task.version, task.attempt = 'r', task.version + 1, task.attempt + 1
     task.fence, task.since, task.worker = string.format('%.0f', first + i - 1), now, worker
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
@@ -77,6 +80,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     if task.options ~= '' then note_start(task, starts) end
     add_event(task.id, 'running', task, worker)
   end
+  change_counter(middle.queue, 'waited_ms', all_waited_ms) -- only for the history, which adds up all queues
   count_starts(starts)
   redis.call('MSET', unpack(sets))
   redis.call('ZADD', KEYS[1] .. 'lease', unpack(leases))

@@ -10,6 +10,10 @@ HASH queue:<name>
   enqueued, started, succeeded, failed, cancelled, retried, reclaimed (expired leases), parked (had to wait for
   a limit), invited (became ready again after that): totals since the queue was first used
 
+STRING history:<hours since 1970> has six big-endian 64-bit integers for each minute, for all queues together: succeeded,
+failed, cancelled, retried, started, and waited_ms of the started tasks. One BITFIELD adds to all of them. It expires a
+day after its hour.
+
 Changes of counters are collected during a call and written once. The settings are one field, so that a
 queue without any costs one HGET.
 ]]
@@ -65,17 +69,38 @@ local function wake_producers(name, settings)
 end
 
 local function write_counters()
+  local history
   for name, queue in pairs(counter_changes) do
     local key = KEYS[1] .. 'queue:' .. name
     for field, by in pairs(queue) do
-      if by ~= 0 then
+      if by ~= 0 and field ~= 'waited_ms' then
         -- a counter that somebody else's data replaced is lost, but the call must still succeed
         local total = redis.pcall('HINCRBY', key, field, by)
         if field == 'enqueued' and total == by then redis.pcall('SADD', KEYS[1] .. 'queues', name) end
+      end
+    end
+    if queue.started or queue.succeeded or queue.failed or queue.cancelled or queue.retried then
+      history = history or { 0, 0, 0, 0, 0, 0 }
+      for i, field in ipairs({ 'succeeded', 'failed', 'cancelled', 'retried', 'started', 'waited_ms' }) do
+        history[i] = history[i] + (queue[field] or 0)
       end
     end
     local settings = get_queue_settings(name)
     if settings.bounded then wake_producers(name, settings) end
   end
   counter_changes = {}
+  if not history then return end
+  local hour, first, words = math.floor(now / 3600000), math.floor(now / 60000) % 60 * 6 - 1, {}
+  for i, by in ipairs(history) do
+    if by > 0 then
+      local size = #words
+      -- %d is much faster than Redis's own conversion of a number
+      words[size + 1], words[size + 2] = 'INCRBY', 'i64'
+      words[size + 3], words[size + 4] = string.format('#%d', first + i), string.format('%d', by)
+    end
+  end
+  local key = KEYS[1] .. string.format('history:%d', hour)
+  local totals = redis.pcall('BITFIELD', key, unpack(words))
+  -- the first write of a minute may be that of the key
+  if totals[1] and totals[1] == tonumber(words[4]) then redis.call('EXPIREAT', key, (hour + 25) * 3600) end
 end

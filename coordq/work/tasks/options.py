@@ -280,16 +280,17 @@ def _check_headers(headers: object) -> None:
         raise InvalidOption(f"headers hold over {HEADERS_MAX} characters.", option="headers")
 
 
-def to_unix_ms(at: object) -> int:
+def to_unix_ms(at: object, option: str = "at") -> int:
     """Convert a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
     if isinstance(at, datetime):
         if at.tzinfo is None:
-            raise invalid_time(
-                "at", f"at={at!r} has no time zone: use datetime.now(timezone.utc) or astimezone()."
-            )
+            advice = "use datetime.now(timezone.utc) or astimezone()"
+            raise invalid_time(option, f"{option}={at!r} has no time zone: {advice}.")
         at = at.timestamp()
     if not is_number(at, 0, 2**33):
-        raise invalid_time("at", f"at={at!r}: give an aware datetime or seconds since 1970.")
+        raise invalid_time(
+            option, f"{option}={at!r}: give an aware datetime or seconds since 1970."
+        )
     return int(at * 1000)
 
 

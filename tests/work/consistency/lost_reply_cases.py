@@ -14,7 +14,8 @@ from coordq.work.tasks.calls import heartbeat as work_heartbeat
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.events.model import add_event as note
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.listing import calls as listing
+from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.queues import calls as queue_calls
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
 from tests.work.tasks.retention.spawn_helpers import spawn_call
@@ -375,9 +376,20 @@ def list_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue()
 
     def check(found: Any) -> None:
-        assert len(found.tasks) == 1
+        assert len(found.rows) == 1
 
-    return queries.list_tasks(0, TaskState.READY), check
+    return listing.list_tasks(0, "q", Selection(), position="", want=10), check
+
+
+@case
+def get_records(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    task_id = shard.enqueue()
+
+    def check(found: Any) -> None:
+        assert [task.id for task in found] == [task_id]
+
+    return listing.get_records(0, [task_id]), check
 
 
 @case

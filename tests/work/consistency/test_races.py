@@ -15,11 +15,11 @@ from coordq.errors import Conflict
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.tasks.calls.queries import list_tasks
 from coordq.work.tasks.model import TaskState
 from tests.forms import by_form
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
+from tests.work.tasks.listed import listed
 
 pytestmark = pytest.mark.integration
 
@@ -215,7 +215,7 @@ def test_max_backlog_holds_against_many_producers(shard: ShardClient, redis_url:
 def claim_listed(shard: ShardClient, number: int) -> Report:
     """List ready tasks and claim them by id, like the other processes."""
     won, states = 0, set()
-    for task in shard.engine.run(list_tasks(0, TaskState.READY, limit=200)).tasks:
+    for task in listed(shard, TaskState.READY, limit=200):
         try:
             shard.claim_by_id(task.id, task.version, claimant=f"w{number}/1:a")
         except Conflict as conflict:

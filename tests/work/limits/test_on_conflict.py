@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from coordq.work.limits import calls, model
-from coordq.work.tasks.calls.queries import list_tasks
 from coordq.work.tasks.model import TaskState
 from tests.work.limits.limit_helpers import get_limit, ids_of, set_limit
 from tests.work.shard_client import ShardClient, task_request
+from tests.work.tasks.listed import listed
 
 # -- conflicts ---------------------------------------------------------------------------------
 
@@ -130,7 +130,7 @@ def test_a_list_of_ready_tasks_includes_waiting_ones(shard: ShardClient) -> None
     """They are ready, wherever they wait."""
     task_id = task_behind_another(shard)
 
-    assert task_id in [task.id for task in shard.run(list_tasks(0, TaskState.READY)).tasks]
+    assert task_id in [task.id for task in listed(shard, TaskState.READY)]
 
 
 def test_a_paused_queue_starts_nothing_though_its_limit_has_room(shard: ShardClient) -> None:

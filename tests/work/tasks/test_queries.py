@@ -11,17 +11,18 @@ from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.tasks.calls.enqueue import TaskRequest
-from coordq.work.tasks.calls.queries import get_task, list_tasks
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.queues.calls import merge_queues
 from tests.work.flows.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient, task_request, task_requests
+from tests.work.tasks.listed import listed
 
 
 def ids(shard: ShardClient, state: TaskState, **where: Any) -> list[str]:
     """The ids on a page."""
-    return [task.id for task in shard.run(list_tasks(0, state, **where)).tasks]
+    return [task.id for task in listed(shard, state, **where)]
 
 
 def test_reading_changes_nothing(shard: ShardClient) -> None:
@@ -151,14 +152,15 @@ def test_each_state_has_its_list(shard: ShardClient) -> None:
 
 
 def test_ready_tasks_are_listed_in_order(shard: ShardClient) -> None:
-    """Page by page, over all ready lists."""
+    """Page by page, over all ready lists: the urgent ones, and the newest of each list first."""
     orders = enqueue_all(shard, 25)
     urgent = shard.enqueue(priority="critical")
-    found = []
-    for offset in range(0, 40, 10):
-        found += ids(shard, TaskState.READY, offset=offset, limit=10)
+    pages = [listed(shard, TaskState.READY, limit=10)]
+    while pages[-1].cursor:
+        pages.append(listed(shard, TaskState.READY, limit=10, cursor=pages[-1].cursor))
 
-    assert found == [urgent, *(each.id for each in orders)]
+    found = [task.id for page in pages for task in page]
+    assert found == [urgent, *(each.id for each in reversed(orders))]
 
 
 def test_dead_letters_are_listed_newest_first(shard: ShardClient) -> None:
@@ -212,7 +214,7 @@ def test_unrecognized_dead_letters_are_listed(shard: ShardClient) -> None:
     shard.execute("SET", shard.key(f"t:{task_id}"), b"\xffjunk")
     shard.claim(1)
 
-    (task,) = shard.run(list_tasks(0, TaskState.FAILED)).tasks
+    (task,) = listed(shard, TaskState.FAILED)
 
     assert (task.id, task.reason, task.raw) == (task_id, "unrecognized-data", "\ufffdjunk")
 
@@ -229,17 +231,13 @@ def test_waiting_tasks_are_listed(shard: ShardClient) -> None:
     held = shard.claim_only(served=["sleeper"])
     shard.finish_one(held, "suspend", b'{"kind":"time","key":"nap"}', 60_000)
 
-    waiting = [
-        shard.run(list_tasks(0, TaskState.WAITING, offset=at, limit=2)) for at in (0, 2, 4, 6)
-    ]
-    suspended = shard.run(list_tasks(0, TaskState.SUSPENDED)).tasks
+    first_page = listed(shard, TaskState.WAITING, limit=2)
+    second_page = listed(shard, TaskState.WAITING, limit=2, cursor=first_page.cursor)
 
-    assert len([task for each in waiting for task in each.tasks]) == 3
-    assert waiting[-1].scanned == 0
-    assert [task.id for task in suspended] == [approval.id, sleeper]
-    assert [
-        task.queue for task in shard.run(list_tasks(0, TaskState.WAITING, queue="q")).tasks
-    ] == ["q"]
+    assert len({task.id for task in first_page + second_page}) == 3
+    assert second_page.cursor is None
+    assert ids(shard, TaskState.SUSPENDED) == [sleeper, approval.id]
+    assert [task.queue for task in listed(shard, TaskState.WAITING, queue="q")] == ["q"]
 
 
 # -- stats -------------------------------------------------------------------------------------

@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, Unpack
 
 from coordq.base.clock import redis_now_ms
 from coordq.engine.async_engine import AsyncEngine
@@ -23,8 +23,9 @@ from coordq.integrations.rq.model import (
 )
 from coordq.integrations.rq.views import jobs
 from coordq.integrations.rq.views.jobs import try_command
-from coordq.work.tasks import arguments, operations
-from coordq.work.tasks.calls import queries
+from coordq.work.tasks.listing.calls import Scan
+from coordq.work.tasks.listing.model import Filters, Row, Selection, TaskPage, select
+from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
@@ -38,65 +39,65 @@ _WAITING_IN: Final = {
 
 
 async def list_with_jobs(
-    engine: AsyncEngine, *, state: TaskState | None, queue: str, name: str, limit: int
-) -> list[Task]:
-    """Like `list_tasks`, with RQ's jobs as `name_jobs` shows them."""
-    rq_queues = await _queue_names(engine)
-    if not rq_queues:
-        return await operations.list_tasks(engine, state=state, queue=queue, name=name, limit=limit)
-    arguments.wanted("task", name)
-    task_queue = queue_of_tasks(queue) if queue in rq_queues else arguments.wanted("queue", queue)
-    queues = sorted({queue, task_queue})
-    found: list[Task] = []
-    for wanted in operations.LIST_ORDER if state is None else (state,):
-        for one in queues:
-            for shard in range(engine.shards):
-                found += await _named_tasks(
-                    engine, shard, wanted, one, name, limit=limit - len(found)
-                )
-        for one in rq_queues if wanted in _WAITING_IN else ():
-            if not queue or queue_of_tasks(one) in queues:
-                found += await _waiting_jobs(engine, wanted, one, name, limit - len(found))
-    return found
+    engine: AsyncEngine,
+    *,
+    state: TaskState | str | None = None,
+    limit: int = 100,
+    cursor: str | None = None,
+    max_scanned: int | None = None,
+    **filters: Unpack[Filters],
+) -> TaskPage:
+    """Like `client.tasks.list`, with RQ's jobs as `name_jobs` shows them."""
+    rq_queues, queue = await _queue_names(engine), filters.get("queue", "")
+    if queue in rq_queues:
+        filters["queue"] = queue_of_tasks(queue)
+    wanted = select(state, **filters)
+    search = (
+        _AsyncJobSearch(engine, wanted, queue, rq_queues)
+        if rq_queues
+        else AsyncTaskSearch(engine, wanted)
+    )
+    return await search.page(limit, cursor, max_scanned)
 
 
-async def _named_tasks(
-    engine: AsyncEngine, shard: int, state: TaskState, queue: str, name: str, *, limit: int
-) -> list[Task]:
-    found: list[Task] = []
-    offset = 0
-    while len(found) < limit:
-        page = await engine.run(
-            queries.list_tasks(
-                shard, state, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
-            )
-        )
-        if not page.scanned:
-            break
-        offset += page.scanned
-        runs = (one for one in page.tasks if not (job_id_of(one) and is_continued(one)))
-        found += [one for one in await name_jobs(engine, runs) if _has_name(one, name)]
-    return found[:limit]
+class _AsyncJobSearch(AsyncTaskSearch):
+    """Also reads the jobs that have no task yet, from sources `rq <state> <RQ's queue>`."""
 
+    def __init__(
+        self, engine: AsyncEngine, wanted: Selection, queue: str, rq_queues: list[str]
+    ) -> None:
+        super().__init__(engine, replace(wanted, name=""))  # a job has the name of its function
+        self._name, self._description = wanted.name, f"{wanted} with jobs"
+        self._jobs: dict[str, Task] = {}
+        if queue != wanted.queue:  # ordinary tasks may be in a queue with the name of RQ's
+            self.positions |= {f"{source} {queue}": "" for source in self.positions}
+        own = [one for one in rq_queues if wanted.queue in {"", queue_of_tasks(one)}]
+        states = [one for one in _WAITING_IN if wanted.state in {None, one} and not wanted.tenant]
+        self.positions = {
+            f"rq {state} {one}": "" for state in states for one in own
+        } | self.positions
 
-async def _waiting_jobs(
-    engine: AsyncEngine, state: TaskState, queue: str, name: str, limit: int
-) -> list[Task]:
-    command, key = _WAITING_IN[state]
-    found: list[Task] = []
-    offset = 0
-    while len(found) < limit:
-        ids = await try_command(engine, command, key(queue), offset, offset + PAGE - 1)
-        for job_id in ids or ():
-            job = await jobs.read_job(engine, job_id.decode(errors="replace"))
-            if job and _has_name(row := _as_task(job, queue, state), name):
-                found.append(row)
-            if len(found) == limit:
-                break
-        if len(ids or ()) < PAGE:
-            break
-        offset += PAGE
-    return found
+    async def _scan(self, source: str, position: str, want: int) -> Scan:
+        if not source.startswith("rq "):
+            return await super()._scan(source, position, want)
+        _, state, queue = source.split(" ", 2)
+        command, key = _WAITING_IN[TaskState(state)]
+        first, amount, rows = int(position or 0), min(want + 1, PAGE), []
+        ids = await try_command(self._engine, command, key(queue), first, first + amount - 1) or ()
+        for after, job_id in enumerate(ids, first + 1):
+            if job := await jobs.read_job(self._engine, job_id.decode(errors="replace")):
+                task = _as_task(job, queue, TaskState(state))
+                if self._wanted.since_ms <= task.since_ms < self._wanted.until_ms:
+                    self._jobs[task.id] = task
+                    rows.append(Row(task.id, task.since_ms, str(after), shard=-1))
+        return Scan(rows, len(ids), str(first + amount) if len(ids) == amount else "")
+
+    async def _load(self, rows: Sequence[Row]) -> list[Task]:
+        tasks = await super()._load([row for row in rows if row.shard >= 0])
+        runs = (one for one in tasks if not (job_id_of(one) and is_continued(one)))
+        named = await name_jobs(self._engine, runs)
+        named += [self._jobs[row.id] for row in rows if row.shard < 0]
+        return [one for one in named if _has_name(one, self._name)]
 
 
 def _has_name(task: Task, name: str) -> bool:

@@ -17,27 +17,26 @@ from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
-from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
-from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
+from coordq.errors import Conflict, FlowNotFound, InvalidOption, TaskNotFound
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import budgets, operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
-from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
+from coordq.work.tasks.calls.cancel import Cancellation
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
-from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.dead_letters import calls as dead_letter_calls
 from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
-from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.listing._sync.api import TaskListAPI
+from coordq.work.tasks.model import Task
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
 from coordq.work.tasks.results.completion import TASKS, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
-from coordq.work.tasks.shards._sync.api import enqueue_rest, flush_outboxes
+from coordq.work.tasks.shards._sync.api import enqueue_rest
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import (
     EnqueueCalls,
@@ -58,7 +57,6 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
-CANCEL_PAGES_MAX: Final = 1000
 
 
 class TaskHandle(Generic[R]):
@@ -102,7 +100,7 @@ class TaskHandle(Generic[R]):
         return f"TaskHandle({self.id!r})"
 
 
-class TasksAPI(APIBase):
+class TasksAPI(TaskListAPI):
     """The tasks of a namespace."""
 
     def __init__(self, client: Client) -> None:
@@ -292,27 +290,6 @@ class TasksAPI(APIBase):
         sentence: str = explain(self._engine, task_id)
         return sentence
 
-    def list(
-        self,
-        *,
-        state: TaskState | str | None = None,
-        queue: str = "",
-        name: str = "",
-        limit: int = 100,
-    ) -> builtins.list[Task]:
-        """Returns up to `limit` tasks, optionally of one state, queue or name.
-
-        They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
-        have ended recently. Values in the blob store are not loaded.
-
-        The list is no snapshot. No task is in it twice, but one can be missing if it is retried or
-        resumed during the call, or if more than a page of tasks is read while workers take them.
-        """
-        wanted = arguments.state(state)
-        return operations.list_tasks(
-            self._engine, state=wanted, queue=queue, name=name, limit=limit
-        )
-
     def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps that a task has completed, in the order of their completion.
 
@@ -385,25 +362,6 @@ class TasksAPI(APIBase):
         return streams.read(task_id, after or "", limit, children=children)
 
     # -- change --------------------------------------------------------------------------------
-
-    def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels a waiting task, or asks the worker of a running one to stop it.
-
-        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
-        Raises TaskNotFound.
-        """
-        queries.check_task_id(task_id)
-        reason = check_is_text("reason", reason)
-        first = self._engine.run(cancel_first_page(task_id, reason=reason))
-        cancellation, more = first
-        for _ in range(CANCEL_PAGES_MAX if more else 0):
-            page = self._engine.run(promote_due(shard_of(task_id)))
-            if page.due_in_ms != 0:
-                break
-        if self._shards > 1:
-            with suppress(RedisUnreachable):
-                flush_outboxes(self._engine, shard_of(task_id))
-        return cancellation
 
     def retry(self, task_id: str, *, budget: float | None = None) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.

@@ -1,40 +1,25 @@
 # Generated from ../operations.py by scripts/generate_sync_client.py: do not edit.
-"""Enqueues a task, waiting for room if need be, and lists tasks."""
+"""Enqueues a task, waiting for room if need be, and reads what belongs to a task."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from coordq.base.blocking_waits import waiting
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
-from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs
-from coordq.engine.call import BLOCK_S, PAGE, Call, blocking
+from coordq.engine.call import BLOCK_S, Call, blocking
 from coordq.engine.sync_engine import Engine
-from coordq.work.tasks import arguments
 from coordq.work.tasks.calls import approvals_and_signals, queries, steps
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
-from coordq.work.tasks.model import Task, TaskState, task_not_found
+from coordq.work.tasks.model import task_not_found
 from coordq.work.tasks.shards._sync.api import enqueue_one
 
 MakeCall = Callable[..., Call[EnqueueResult]]
 """Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
-LIST_ORDER: Final = (
-    TaskState.RUNNING,
-    TaskState.SUSPENDED,
-    TaskState.READY,
-    TaskState.SCHEDULED,
-    TaskState.WAITING,
-    TaskState.FAILED,
-    TaskState.SUCCEEDED,
-    TaskState.CANCELLED,
-)
-_READ_ORDER: Final = (*LIST_ORDER[:5], TaskState.READY, TaskState.RUNNING, *LIST_ORDER[5:])
-"""Reads two states again, to find a task that has become ready or has started in the meantime."""
 
 
 # -- enqueue -----------------------------------------------------------------------------------
@@ -73,32 +58,6 @@ def enqueue(
 
 
 # -- inspect -----------------------------------------------------------------------------------
-
-
-def list_tasks(
-    engine: Engine, *, state: TaskState | None, queue: str, name: str, limit: int
-) -> list[Task]:
-    """Reads up to `limit` tasks, state by state.
-
-    Raises InvalidOption, InvalidInput (invalid-name).
-    """
-    whole("limit", limit)
-    queue, name = arguments.wanted("queue", queue), arguments.wanted("task", name)
-    found: dict[str, Task] = {}
-    for wanted in _READ_ORDER if state is None else (state,):
-        for shard in range(engine.shards):
-            offset = 0
-            while len(found) < limit:
-                page = engine.run(
-                    queries.list_tasks(
-                        shard, wanted, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
-                    )
-                )
-                found |= {task.id: task for task in page.tasks if not name or task.name == name}
-                offset += page.scanned
-                if page.scanned == 0:
-                    break
-    return sorted(found.values(), key=lambda task: LIST_ORDER.index(task.state))[:limit]
 
 
 def get_steps(engine: Engine, task_id: str) -> list[steps.StoredStep]:

@@ -1,27 +1,23 @@
-"""Calls that read tasks: one, many, or those that have just ended."""
+"""Calls that read tasks: one, or those that have just ended."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from coordq.base.ids import is_id, shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, chunks
-from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, read_limit_wait
 from coordq.work.tasks.model import (
     Task,
-    TaskState,
     read_task,
     task_not_found,
     unrecognized_record,
-    unrecognized_task,
 )
 from coordq.work.tasks.queues.calls import Queue, read_queue
-
-PAGE_MAX: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,42 +116,6 @@ def _tenant_position(reply: Any) -> TenantPosition | None:
         return None
     weight, weights, before, tenants = reply
     return TenantPosition(float(weight), float(weights), before, tenants)
-
-
-@dataclass(frozen=True, slots=True)
-class TaskPage:
-    """Some tasks of one shard."""
-
-    tasks: tuple[Task, ...]
-    scanned: int
-    """How many entries were examined; 0: the end of the list."""
-
-
-def list_tasks(
-    shard: int, state: TaskState, *, queue: str = "", offset: int = 0, limit: int = 100
-) -> Call[TaskPage]:
-    """List the tasks of one state: ready ones in the order of their start, ended ones newest first.
-
-    Of waiting and suspended ones, the members of flows come first, flow by flow.
-    """
-
-    def read(reply: Any) -> TaskPage:
-        pairs = zip(reply[1::2], reply[2::2], strict=True)
-        return TaskPage(
-            tuple(_read_listed(key.decode(errors="replace"), record) for key, record in pairs),
-            int(reply[0]),
-        )
-
-    return Call(
-        "tasks/list_tasks", shard, (state.letter, queue, offset, min(limit, PAGE_MAX)), read
-    )
-
-
-def _read_listed(task_id: str, record: bytes) -> Task:
-    try:
-        return read_task(task_id, record)
-    except UnrecognizedData:
-        return unrecognized_task(task_id, record)
 
 
 def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[Task | None]]:

@@ -8,9 +8,11 @@ import builtins
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Unpack
 
 from coordq.base import features
+from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, UnrecognizedData
@@ -18,8 +20,16 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.dead_letters.calls import describe_kept
-from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.operations import list_tasks
+from coordq.work.tasks.listing.model import (
+    DeadLetterFilters,
+    ErrorGroup,
+    Selection,
+    TaskPage,
+    group_errors,
+    select_dead_letters,
+)
+from coordq.work.tasks.listing.search import AsyncTaskSearch
+from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import to_seconds
 
 if TYPE_CHECKING:
@@ -33,29 +43,51 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
     """The dead letters of a namespace. They stay until they are purged."""
 
     async def list(
-        self, *, queue: str = "", name: str = "", limit: int = 100
-    ) -> builtins.list[Task]:
-        """Returns dead letters, newest first, optionally of one queue or task name."""
-        return await list_tasks(
-            self._engine, state=TaskState.FAILED, queue=queue, name=name, limit=limit
-        )
+        self,
+        *,
+        limit: int = 100,
+        cursor: str | None = None,
+        max_scanned: int | None = None,
+        **filters: Unpack[DeadLetterFilters],
+    ) -> TaskPage:
+        """Returns a page of dead letters, newest first.
+
+        Pages neither skip nor repeat a dead letter when others come or go in between. Arguments
+        and errors are those of `client.tasks.list`, with two more filters: `error` is a text in
+        `<type>: <message>` of the error, ignoring case, and `group` is the `key` of a group.
+        """
+        search = AsyncTaskSearch(self._engine, select_dead_letters(**filters))
+        return await search.page(limit, cursor, max_scanned)
+
+    async def count(self, **filters: Unpack[DeadLetterFilters]) -> int:
+        """Returns the exact number of dead letters that match the filters of `list`."""
+        return len(await AsyncTaskSearch(self._engine, select_dead_letters(**filters)).rows())
+
+    async def groups(self, **filters: Unpack[DeadLetterFilters]) -> builtins.list[ErrorGroup]:
+        """Groups all dead letters that match the filters of `list` by error, largest group first.
+
+        Errors are in one group if they have the same type, and their messages differ only in
+        words that contain a digit, such as numbers and ids.
+        """
+        search = AsyncTaskSearch(self._engine, select_dead_letters(**filters), errors=True)
+        return group_errors(await search.rows())
 
     async def requeue(
         self,
         *ids: str,
-        queue: str = "",
-        name: str = "",
         everything: bool = False,
-        limit: int = 10_000,
+        limit: int | None = None,
+        **filters: Unpack[DeadLetterFilters],
     ) -> int:
         """Makes dead letters ready again. Returns their number.
 
         A step continues its failed flow. A warning is logged if a flow does not go on at once.
-        Selects by ids, by queue and task name, or takes `everything`; at most `limit`.
-        Raises InvalidOption without any selection.
+        Selects by ids, by the filters of `list`, or takes `everything`; with `limit`, only that
+        many of the newest. Raises InvalidOption without any selection.
         """
-        arguments.chosen(ids, any_filter=bool(queue or name), everything=everything)
-        chosen = [*ids] or await self._find(queue, name, 0, limit)
+        chosen = await self._choose(
+            ids, select_dead_letters(**filters), everything=everything, limit=limit
+        )
         done = 0
         for group in by_shard(chosen):
             answers = await requeue_and_warn(
@@ -67,12 +99,11 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
     async def purge(
         self,
         *ids: str,
-        queue: str = "",
-        name: str = "",
         older_than: float = 0,
         everything: bool = False,
-        limit: int = 10_000,
+        limit: int | None = None,
         on_kept: Callable[[str, str], object] | None = None,
+        **filters: Unpack[DeadLetterFilters],
     ) -> int:
         """Deletes dead letters. Returns their number.
 
@@ -80,12 +111,15 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         called with its id and what needs it; by default a warning is logged. One that only a retry
         of an ended flow or task would need leaves the list now, and is deleted with them.
 
-        Selects by ids, by queue, task name and age in seconds, or takes `everything`; at most
-        `limit`. Raises InvalidOption without any selection.
+        Selects as `requeue` does, and by `older_than`, an age in seconds. Raises InvalidOption
+        without any selection.
         """
-        age_ms = int(to_seconds("older_than", older_than) * 1000)
-        arguments.chosen(ids, any_filter=bool(queue or name or age_ms), everything=everything)
-        chosen = [*ids] or await self._find(queue, name, age_ms, limit)
+        wanted = select_dead_letters(**filters)
+        if age_ms := int(to_seconds("older_than", older_than) * 1000):
+            clock: builtins.list[bytes] = await self._engine.execute(0, "TIME")
+            now_ms = int(clock[0]) * 1000 + int(clock[1]) // 1000
+            wanted = replace(wanted, until_ms=min(wanted.until_ms, now_ms - age_ms + 1))
+        chosen = await self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0
         kept: dict[str, str] = {}
         for group in by_shard(chosen):
@@ -99,17 +133,15 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
             _log.warning("The purge %s.", describe_kept(kept))
         return done
 
-    async def _find(
-        self, queue: str, name: str, older_than_ms: int, limit: int
+    async def _choose(
+        self, ids: tuple[str, ...], wanted: Selection, *, everything: bool, limit: int | None
     ) -> builtins.list[str]:
-        tasks = await list_tasks(
-            self._engine, state=TaskState.FAILED, queue=queue, name=name, limit=limit
-        )
-        if not older_than_ms or not tasks:
-            return [task.id for task in tasks]
-        clock: list[bytes] = await self._engine.execute(0, "TIME")
-        horizon = int(clock[0]) * 1000 - older_than_ms
-        return [task.id for task in tasks if task.since_ms <= horizon]
+        arguments.chosen(ids, any_filter=wanted != select_dead_letters(), everything=everything)
+        if ids:
+            return [*ids]
+        most = None if limit is None else whole("limit", limit)
+        rows = await AsyncTaskSearch(self._engine, wanted).rows()
+        return [row.id for row in sorted(rows, key=lambda row: -row.since_ms)[:most]]
 
 
 async def requeue_and_warn(

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from coordq.work.tasks.calls.queries import list_tasks
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.tenants import calls
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.listed import listed
 from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 
 BAD_WEIGHTS = [0, -1, 0.0009, 1001, float("nan"), float("inf"), True, "3", None]
@@ -72,9 +72,9 @@ def test_ready_tasks_of_all_tenants_are_listed(shard: ShardClient) -> None:
     """In one list."""
     ids = [*enqueue_for(shard, "a", 2), *enqueue_for(shard, "b", 1), shard.enqueue()]
 
-    listed = shard.run(list_tasks(0, TaskState.READY)).tasks
+    found = listed(shard, TaskState.READY)
 
-    assert {task.id for task in listed} == set(ids)
+    assert {task.id for task in found} == set(ids)
     assert shard.queue().oldest_ready_ms is not None
 
 

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import timedelta
-from itertools import product
 from typing import TYPE_CHECKING, Final, cast
 
 from coordq.base import features
@@ -46,8 +45,8 @@ from coordq.fleet.agents._sync import track_record_cache
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory, make_query
 from coordq.fleet.agents.track_record import AgentResolver, TrackRecord
-from coordq.work.tasks._sync.operations import list_tasks
-from coordq.work.tasks.calls import queries
+from coordq.work.tasks.listing._sync.search import TaskSearch
+from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.progress import parse_progress
 
@@ -158,14 +157,14 @@ class WorkHistoryAPI(APIBase):
         update_directory(self._engine, self._directory)
         agent_of = AgentResolver(self._directory).agent_of
         found = matching(task_summaries.read_summaries(self._engine))
-        for shard, state in product(range(self._shards), (TaskState.SUCCEEDED, TaskState.FAILED)):
+        for state in (TaskState.SUCCEEDED, TaskState.FAILED):
             wanted = len(found) + enough
-            for offset in range(0, RECORDS_MAX, PAGE):
-                call = queries.list_tasks(shard, state, offset=offset, limit=PAGE)
-                page = self._engine.run(call)
-                ended = (record_entry(t, agent_of(t.worker or "", t.name)) for t in page.tasks)
+            cursor = None
+            for _ in range(0, RECORDS_MAX * self._shards, PAGE):
+                page = TaskSearch(self._engine, Selection(state)).page(PAGE, cursor, PAGE)
+                ended = (record_entry(t, agent_of(t.worker or "", t.name)) for t in page)
                 found += task_summaries.without_forgotten(self._engine, matching(ended))
-                if page.scanned < PAGE or len(found) >= wanted:
+                if (cursor := page.cursor) is None or len(found) >= wanted:
                     break
         return found
 
@@ -316,4 +315,4 @@ class WorkHistoryAPI(APIBase):
         self._engine.run(recorder_settings.set_head_start(seconds))
 
     def _running(self, limit: int) -> list[Task]:
-        return list_tasks(self._engine, state=TaskState.RUNNING, queue="", name="", limit=limit)
+        return TaskSearch(self._engine, Selection(TaskState.RUNNING)).page(limit)

@@ -90,15 +90,13 @@ def find_tasks(
     """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
     from coordq.base.clock import redis_now_ms
     from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
-    from coordq.work.tasks import arguments
 
     engine, most = client.engine, limit if older_than is None else READ_MAX
     latest_ms = math.inf if older_than is None else redis_now_ms() - older_than * 1000
     if rq_jobs and KNOWS_RQ:
         from coordq.integrations.rq.views._sync.listing import list_with_jobs
 
-        wanted = arguments.state(state)
-        tasks = list_with_jobs(engine, state=wanted, queue=queue, name=name, limit=most)
+        tasks = list_with_jobs(engine, state=state, queue=queue, name=name, limit=most)
     else:
         tasks = client.tasks.list(state=state, queue=queue, name=name, limit=most)
     return [task for task in tasks if task.since_ms <= latest_ms][:limit]

@@ -6,12 +6,15 @@ from __future__ import annotations
 import builtins
 from typing import Final
 
+from coordq.base.number_validation import whole
 from coordq.base.wording import join_names
+from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
 from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.history import MINUTES_MAX, MinuteCounts, read_minute
 
 NAMED_MAX: Final = 20
 """How many queues an error message lists."""
@@ -32,6 +35,24 @@ class QueuesAPI(APIBase):
         raise NotFound(
             f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
         )
+
+    def history(self, minutes: int = 60) -> builtins.list[MinuteCounts]:
+        """Returns the counts of all queues together for each of the last `minutes`, oldest first.
+
+        The last one is the current minute by Redis's clock, which is not over yet. Raises
+        InvalidOption unless `minutes` is from 1 to 1440.
+        """
+        whole("minutes", minutes, 1, MINUTES_MAX)
+        end = int((self._engine.execute(0, "TIME"))[0]) // 60 + 1
+        hours = range((end - minutes) // 60, (end - 1) // 60 + 1)
+        shards = []
+        for shard in range(self._shards):
+            names = [keys.history(keys.root(self._namespace, shard), hour) for hour in hours]
+            shards.append(self._engine.execute(shard, "MGET", *names))
+        return [
+            read_minute(minute, [stored[minute // 60 - hours[0]] for stored in shards])
+            for minute in range(end - minutes, end)
+        ]
 
     def pause(self, name: str) -> Queue:
         """Starts no more tasks of a queue until it is resumed. Running tasks go on."""

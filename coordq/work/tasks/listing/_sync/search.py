@@ -1,0 +1,135 @@
+# Generated from ../search.py by scripts/generate_sync_client.py: do not edit.
+"""Searches the indexes of all states and shards, a bounded call at a time."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from coordq.base.number_validation import whole
+from coordq.engine.call import PAGE
+from coordq.engine.sync_engine import Engine
+from coordq.work.tasks.listing import calls
+from coordq.work.tasks.listing.calls import Scan
+from coordq.work.tasks.listing.model import (
+    NEVER_MS,
+    Row,
+    Selection,
+    TaskCount,
+    TaskPage,
+    read_cursor,
+    write_cursor,
+)
+from coordq.work.tasks.model import Task
+
+UNFINISHED: Final = ("w", "d", "q", "r", "p")
+"""In the order of a task's life, so that a task that moves on during a search is still found."""
+_SHOWN_ORDER: Final = "rpqdwfsc"
+_CALL_WORK: Final = 250
+"""What a call that had to stop counts for at least: it may have passed many empty queues."""
+
+
+class TaskSearch:
+    """One search. A source is the index of a state on a shard: `<letters> <shard>[ <queue>]`."""
+
+    def __init__(
+        self, engine: Engine, wanted: Selection, *, ended: bool = True, errors: bool = False
+    ) -> None:
+        """Begins a search. ended: also tasks that have ended. errors: rows have their error."""
+        self._engine, self._wanted, self._errors = engine, wanted, errors
+        indexes = [wanted.state.letter] if wanted.state else [*UNFINISHED, "f", "sc"]
+        self.positions = {
+            f"{letters} {shard}": ""
+            for letters in indexes
+            if ended or letters in UNFINISHED
+            for shard in range(engine.shards)
+        }
+        """Where to go on in each source that is not exhausted."""
+        self.scanned = self._work = 0
+        self._description = str(wanted)
+
+    def page(
+        self, limit: int, cursor: str | None = None, max_scanned: int | None = None
+    ) -> TaskPage:
+        """Returns the next tasks. Raises InvalidOption, InvalidInput (invalid-cursor)."""
+        whole("limit", limit)
+        if cursor is not None:
+            known = read_cursor(cursor, self._description)
+            self.positions = {one: known[one] for one in self.positions if one in known}
+        found: dict[str, Task] = {}
+        while self._goes_on(max_scanned) and len(found) < limit:
+            for task in self._load(self.next_rows(limit - len(found))):
+                found.setdefault(task.id, task)
+        tasks = sorted(found.values(), key=lambda task: _SHOWN_ORDER.index(task.state.letter))
+        after = write_cursor(self.positions, self._description) if self.positions else None
+        return TaskPage(tasks, after, self.scanned)
+
+    def rows(self, max_scanned: int | None = None) -> list[Row]:
+        """Returns the rows of all tasks that match, each once. Raises InvalidOption."""
+        found: dict[str, Row] = {}
+        while self._goes_on(max_scanned):
+            found |= {row.id: row for row in self.next_rows()}
+        return list(found.values())
+
+    def count(self, max_scanned: int | None) -> TaskCount:
+        """Counts the tasks that match. Raises InvalidOption."""
+        return TaskCount(len(self.rows(max_scanned)), exact=not self.positions)
+
+    def _goes_on(self, max_scanned: int | None) -> bool:
+        in_budget = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
+        return in_budget and bool(self.positions)
+
+    def next_rows(self, limit: int | None = None) -> list[Row]:
+        """Reads each source once, and moves on by up to `limit` rows.
+
+        The shards of a state that has ended are merged by time. All other sources take turns.
+        """
+        by_time = bool(limit and self._wanted.state and self._wanted.state.ended)
+        sources = []
+        for source, position in self.positions.items():
+            scan = self._scan(source, position, limit or PAGE)
+            self.scanned += scan.scanned
+            self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
+            end = Row("", NEVER_MS if scan.last_ms < 0 else scan.last_ms, scan.position)
+            sources.append(
+                [
+                    (-row.since_ms if by_time else turn, source, row)
+                    for turn, row in enumerate([*scan.rows, end])
+                ]
+            )
+        taken: list[Row] = []
+        is_full, passed_over = False, set()
+        for _, source, row in heapq.merge(*sources, key=lambda entry: entry[0]):
+            if source in passed_over or (row.id and is_full):
+                passed_over.add(source)
+                continue
+            self.positions[source] = row.position
+            if row.id:
+                taken.append(row)
+            elif not row.position:
+                del self.positions[source]
+            # After the last row that a shard has sent, its next one may be the newest of all.
+            is_full |= len(taken) == limit or (by_time and not row.id and bool(row.position))
+        return taken
+
+    def _scan(self, source: str, position: str, want: int) -> Scan:
+        letters, shard, *queue = source.split(" ", 2)
+        wanted = replace(self._wanted, queue=queue[0]) if queue else self._wanted
+        call = calls.list_tasks(
+            int(shard), letters, wanted, position=position, want=want + 1, errors=self._errors
+        )
+        return self._engine.run(call)
+
+    def _load(self, rows: Sequence[Row]) -> list[Task]:
+        """Reads the tasks of rows, except those that are gone or have left the wanted state."""
+        tasks: dict[str, Task | None] = {}
+        for shard in {row.shard for row in rows}:
+            ids = [row.id for row in rows if row.shard == shard]
+            while ids:
+                read = self._engine.run(calls.get_records(shard, ids[:PAGE]))
+                tasks |= zip(ids, read, strict=False)
+                del ids[: len(read)]
+        found = (tasks[row.id] for row in rows)
+        return [task for task in found if task and self._wanted.state in {None, task.state}]

@@ -1,0 +1,66 @@
+"""Calls that find tasks by filters, and read the records of those that were found."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from coordq.base.json_fields import parse_object
+from coordq.engine.call import PAGE, Call
+from coordq.errors import UnrecognizedData
+from coordq.work.tasks.listing.model import Row, Selection
+from coordq.work.tasks.model import Task, read_task, unrecognized_task
+
+
+class Scan(NamedTuple):
+    """What one call has found in one index."""
+
+    rows: list[Row]
+    scanned: int
+    position: str
+    """Where to go on; "" at the end."""
+    last_ms: int = -1
+    """The time of the last entry that it looked at; -1: unknown."""
+
+
+def list_tasks(
+    shard: int, states: str, wanted: Selection, *, position: str, want: int, errors: bool = False
+) -> Call[Scan]:
+    """Find up to `want` tasks in the index of `states`, given as letters. errors: read them too."""
+    by_error = bool(wanted.error or wanted.group)
+
+    def read_row(text: bytes) -> Row:
+        head, after, stored = text.decode(errors="replace").split("\n", 2)
+        task_id, since_ms, name = head.rsplit(" ", 2)
+        error = _read_error(stored, name) if errors or by_error else ("", "")
+        return Row(task_id, int(float(since_ms)), after, shard, name, error)
+
+    def read(reply: Any) -> Scan:
+        rows = [read_row(text) for text in reply[3:]]
+        rows = [row for row in rows if not by_error or wanted.matches_error(*row.error)]
+        return Scan(rows, reply[0], reply[1].decode(errors="replace"), reply[2])
+
+    filters = (wanted.queue, wanted.name, wanted.tenant, wanted.since_ms, wanted.until_ms)
+    args = (states, position, PAGE if by_error else want, *filters, int(errors or by_error))
+    return Call("tasks/list_tasks", shard, args, read)
+
+
+def _read_error(stored: str, name: str) -> tuple[str, str]:
+    error = (unrecognized_task("", b"").error or {}) if name == "?" else parse_object(stored)
+    return str(error.get("type", "")), str(error.get("message", ""))
+
+
+def get_records(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
+    """Read the first of up to 500 tasks, as many as fit in a reply; None for one that is gone."""
+
+    def read(reply: Any) -> list[Task | None]:
+        return [_read_listed(*pair) for pair in zip(ids, reply, strict=False)]
+
+    return Call("tasks/get_records", shard, tuple(ids), read)
+
+
+def _read_listed(task_id: str, record: bytes | None) -> Task | None:
+    try:
+        return None if record is None else read_task(task_id, record)
+    except UnrecognizedData:
+        return unrecognized_task(task_id, record or b"")

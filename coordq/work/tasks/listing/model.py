@@ -1,0 +1,187 @@
+"""Filters, pages and cursors of lists of tasks, and the rule that groups errors."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cache
+from typing import Final, NamedTuple, TypedDict, Unpack
+
+from coordq.base.json_fields import JSONFields
+from coordq.base.names import check_is_text
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.errors import InvalidInput
+from coordq.work.tasks import arguments
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options import to_unix_ms
+from coordq.work.tasks.stored_error import MESSAGE_MAX
+
+NEVER_MS: Final = 2**53
+NAMES_MAX: Final = 10
+_VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,][0-9a-f]+\b)*")
+
+
+class Filters(TypedDict, total=False):
+    """The keyword arguments that select tasks; see `client.tasks.list`."""
+
+    queue: str
+    name: str
+    tenant: str
+    since: datetime | float | None
+    until: datetime | float | None
+
+
+class DeadLetterFilters(Filters, total=False):
+    """The keyword arguments that select dead letters; see `client.dead_letters.list`."""
+
+    error: str
+    group: str
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Filters that were checked. The default selects all tasks."""
+
+    state: TaskState | None = None
+    queue: str = ""
+    name: str = ""
+    tenant: str = ""
+    since_ms: int = 0
+    until_ms: int = NEVER_MS
+    error: str = ""
+    group: str = ""
+
+    def matches_error(self, kind: str, message: str) -> bool:
+        """Whether the type and the message of an error pass the filters `error` and `group`."""
+        has_text = self.error in f"{kind}: {message}".casefold()
+        return has_text and (not self.group or self.group == group_key(kind, message))
+
+
+def select(
+    state: TaskState | str | None = None,
+    *,
+    queue: str = "",
+    name: str = "",
+    tenant: str = "",
+    since: datetime | float | None = None,
+    until: datetime | float | None = None,
+) -> Selection:
+    """Checks filters. Raises InvalidOption (also invalid-time), InvalidInput (invalid-name)."""
+    return Selection(
+        arguments.state(state),
+        arguments.wanted("queue", queue),
+        arguments.wanted("task", name),
+        arguments.wanted("tenant", tenant),
+        0 if since is None else to_unix_ms(since, "since"),
+        NEVER_MS if until is None else to_unix_ms(until, "until"),
+    )
+
+
+def select_dead_letters(
+    *, error: str = "", group: str = "", **filters: Unpack[Filters]
+) -> Selection:
+    """Checks the filters of dead letters. Raises what `select` raises."""
+    error, group = check_is_text("error", error).casefold(), check_is_text("group", group)
+    return replace(select(TaskState.FAILED, **filters), error=error, group=group)
+
+
+class Row(NamedTuple):
+    """A task that a scan has found."""
+
+    id: str
+    since_ms: int
+    position: str
+    """Where the scan goes on after it."""
+    shard: int = 0
+    name: str = ""
+    error: tuple[str, str] = ("", "")
+    """Type and message, if they were asked for."""
+
+
+class TaskPage(list[Task]):
+    """A list of tasks that also says where the next page begins."""
+
+    def __init__(
+        self, tasks: Iterable[Task] = (), cursor: str | None = None, scanned: int = 0
+    ) -> None:
+        super().__init__(tasks)
+        self.cursor = cursor
+        """Pass it with the same filters to get the next page. None: the end was reached."""
+        self.scanned = scanned
+        """How many entries were looked at for this page."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCount(JSONFields):
+    """How many tasks match a filter."""
+
+    count: int
+    exact: bool
+    """False if the search stopped early: then there are at least `count` tasks."""
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorGroup(JSONFields):
+    """Dead letters whose errors differ only in numbers and ids."""
+
+    key: str
+    """Selects the group as the filter `group`. It depends only on the error."""
+    type: str
+    message: str
+    """The message of the newest dead letter."""
+    count: int
+    names: tuple[str, ...]
+    """The names of the tasks, the most frequent first; at most 10."""
+    newest_ms: int
+    oldest_ms: int
+
+
+def group_key(kind: str, message: str) -> str:
+    """The key of an error's group: words with a digit, and long hexadecimal ones, are ignored."""
+    return _digest(f"{kind}\n{_VARIABLE.sub('#', message[:MESSAGE_MAX])}")
+
+
+def group_errors(rows: Iterable[Row]) -> list[ErrorGroup]:
+    """Groups rows that have their errors, the largest group first."""
+    members: dict[str, list[Row]] = defaultdict(list)
+    key_of = cache(group_key)
+    for row in sorted(rows, key=lambda row: -row.since_ms):
+        members[key_of(*row.error)].append(row)
+    groups = []
+    for key, own in members.items():
+        names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))
+        newest, oldest = own[0], own[-1]
+        groups.append(
+            ErrorGroup(key, *newest.error, len(own), names, newest.since_ms, oldest.since_ms)
+        )
+    return sorted(groups, key=lambda group: -group.count)
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=6).hexdigest()
+
+
+def write_cursor(positions: dict[str, str], search: str) -> str:
+    """Encodes the positions of a search, with a checksum that also covers its description."""
+    text = base64.urlsafe_b64encode(json.dumps(positions).encode()).decode().rstrip("=")
+    return _digest(search + text) + text
+
+
+def read_cursor(cursor: object, search: str) -> dict[str, str]:
+    """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
+    if isinstance(cursor, str) and cursor[:12] == _digest(search + cursor[12:]):
+        with suppress(*READ_ERRORS):
+            positions = json.loads(base64.urlsafe_b64decode(cursor[12:] + "=="))
+            return {source: str(position) for source, position in positions.items()}
+    raise InvalidInput(
+        "The cursor is not one of this list. Pass the cursor of the previous page with the same "
+        "filters, or begin again without a cursor.",
+        code="invalid-cursor",
+    )
