@@ -57,6 +57,7 @@ nav:
   - Guides:
       - guides/tasks.md
       - guides/flows.md
+      - guides/finding-tasks.md
       - guides/large-values.md
       - guides/django.md
       - guides/flask.md

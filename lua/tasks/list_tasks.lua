@@ -1,5 +1,5 @@
 --[[
-tasks/list_tasks: finds the tasks of a state that match a filter, a few hundred entries a call.
+tasks/list_tasks: finds the tasks of a state that match a filter, up to 200 entries a call.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -16,17 +16,17 @@ ARGV[9]  errors    1: rows have the error
 Returns  {scanned, position, last_ms, row, ...}
          scanned   how many entries it has looked at
          position  where to go on; "" at the end
-         last_ms   the time of the last entry with a record, -1 without one
+         last_ms   the time of the last entry with a record, 2^53 without one
          row       "<id> <since_ms> <name>\n<position after it>\n<error: JSON, mostly without its traceback>"
 
 A position has two words for each level of keys, such as queue, ready list, tenant and entry. Only the beginning of a
 record is read; tasks/get_records returns all of it.
 ]]
 --- @include lib/record
-local ENTRIES_MAX, BYTES_MAX = 250, 256 * 1024
+local ENTRIES_MAX, BYTES_MAX = 200, 256 * 1024
 local states, want, queue, name, tenant = ARGV[1], tonumber(ARGV[3]), ARGV[4], ARGV[5], ARGV[6]
 local since_ms, until_ms, with_errors = tonumber(ARGV[7]), tonumber(ARGV[8]), ARGV[9] == '1'
-local reply, scanned, work, bytes, last_ms = { 0, '', -1 }, 0, 0, 0, -1
+local reply, scanned, work, bytes, last_ms = { 0, '', 0 }, 0, 0, 0, 2 ^ 53
 local resume = {}
 for word in string.gmatch(ARGV[2], '[^ ]+') do resume[#resume + 1] = word end
 
@@ -64,7 +64,7 @@ local function visit(id, path, first, second, failed_ms)
   scanned, work = scanned + 1, work + 1
   local task, error
   if #id == 22 then task, error = read_head(id) end
-  local at_ms = task and (task.since ~= '0' and task.since or string.format('%.0f', tonumber(string.sub(id, 1, 9), 32) or 0))
+  local at_ms = task and (task.since ~= '0' and task.since or tonumber(string.sub(id, 1, 9), 32) or 0)
   last_ms = failed_ms or at_ms or last_ms
   local matches
   if task then
@@ -74,7 +74,7 @@ local function visit(id, path, first, second, failed_ms)
     matches, at_ms = queue .. name .. tenant == '' and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1, failed_ms
   end
   if matches and tonumber(at_ms) >= since_ms and tonumber(at_ms) < until_ms then
-    reply[#reply + 1] = id .. ' ' .. last_ms .. ' ' .. (task and task.name or '?') .. '\n'
+    reply[#reply + 1] = string.format('%s %d %s\n', id, last_ms, task and task.name or '?')
       .. path .. first .. ' ' .. second .. '\n' .. (error or '')
   end
   if #reply - 3 >= want or work >= ENTRIES_MAX or bytes >= BYTES_MAX then return path .. first .. ' ' .. second end
@@ -100,7 +100,7 @@ local function walk_list(key, path, newest_at_head)
     end
   end
   for i, entry in ipairs(read(offset, math.max(1, ENTRIES_MAX - work))) do
-    local stop = visit(string.sub(entry, 1, 22), path, offset + i, entry)
+    local stop = visit(string.sub(entry, 1, 22), path, string.format('%d', offset + i), entry)
     if stop then return stop end
   end
 end

@@ -168,3 +168,35 @@ def test_bad_tenants_are_refused(shell: Shell) -> None:
     assert shell("queue", "tenant", "weight", "acme", "nan").exit_code == 2
     assert shell("queue", "tenant", "weight", "a~b", "1").exit_code == 2
     assert shell("enqueue", "echo", "--tenant", "").exit_code == 2
+
+
+def test_cancel_by_filter_counts_first(shell: Shell, client: Client) -> None:
+    """A dry run and a missing confirmation change nothing."""
+    client.tasks.enqueue_many([("echo", {})] * 3, tenant="acme")
+    client.tasks.enqueue("echo", {})
+
+    assert shell.line("cancel", "--tenant", "acme", "--dry-run") == "would cancel 3 tasks"
+    assert "Cancel 3 tasks?" in shell("cancel", "--tenant", "acme").stderr
+    assert shell.json("cancel", "--tenant", "acme", "--yes") == {"cancelled": 3}
+
+
+def test_dead_letters_are_selected_by_group(shell: Shell, dead_letter: DeadLetter) -> None:
+    """The list of groups has the key that the other commands take."""
+    dead_letter(), dead_letter()
+    command = ("queue", "dead-letter")
+    (group,) = shell.json(*command, "list", "--group-by-error")
+
+    assert group["key"] in shell(*command, "list", "--group-by-error").stdout
+    assert shell.json(*command, "purge", "--error", "no such text", "--dry-run")["count"] == 0
+    assert shell.json(*command, "requeue", "--group", group["key"]) == {"requeued": 2}
+
+
+def test_a_list_says_how_to_get_its_next_page(shell: Shell, client: Client) -> None:
+    """That also works with a duration, which means another time in the next command."""
+    ids = [one.id for one in client.tasks.enqueue_many([("echo", {})] * 3)]
+    command = ("list", "--since", "1h", "--limit", "2", "--json")
+    first = shell(*command)
+    second = shell(*command, *first.stderr.partition("add: ")[2].split())
+
+    assert [one["id"] for one in json.loads(first.stdout) + json.loads(second.stdout)] == ids[::-1]
+    assert second.stderr == ""

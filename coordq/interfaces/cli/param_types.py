@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -72,6 +72,12 @@ def _time(text: str, *, has_zone_option: bool = False) -> datetime | float:
         ) from None
 
 
+def _past_time(text: str) -> datetime | float | timedelta:
+    """A time, or a duration that says how long ago. Large numbers are seconds since 1970."""
+    ago_s = parse_duration(text)
+    return timedelta(seconds=ago_s) if ago_s is not None and ago_s < 10**9 else _time(text)
+
+
 def _pair(text: str) -> tuple[str, str]:
     """The name and the value in `name=value`."""
     name, equals, value = text.partition("=")
@@ -107,6 +113,7 @@ DURATIONS: Final = ParsedType("durations", _durations)
 SIZE: Final = ParsedType("size", _size)
 TIME: Final = ParsedType("time", _time)
 LOCAL_TIME: Final = ParsedType("time", partial(_time, has_zone_option=True))
+PAST_TIME: Final = ParsedType("time", _past_time)
 PAIR: Final = ParsedType("name=value", _pair)
 QUEUES: Final = ParsedType("queues", _queues)
 DESCRIPTORS: Final = ParsedType("descriptors", _descriptors)

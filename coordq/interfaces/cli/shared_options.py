@@ -24,6 +24,7 @@ AT_ONCE_MAX: Final = 10_000
 """Dead letters that one command changes at most."""
 
 yes_option = option("--yes -y", "Do not ask for confirmation.", is_flag=True)
+dry_run_option = option("--dry-run", "Only print how many would be changed.", is_flag=True)
 ids_argument = click.argument("ids", nargs=-1, metavar="[ID]...")
 all_option = option("--all", "All, or all that match the filters.", is_flag=True)
 reason_option = option("--reason TEXT", "Shown to other users.", default="")
@@ -81,6 +82,16 @@ def confirm(question: str, *, yes: bool) -> None:
     if not click.confirm(printable(question), err=True):
         print_text("Nothing was changed.", err=True)
         raise click.exceptions.Exit(1)
+
+
+def confirm_count(cli: GlobalOptions, verb: str, noun: str, count: int, **flags: bool) -> None:
+    """Ask before changing `count` things, or print and exit. flags: yes, dry_run and exact."""
+    exact = flags.get("exact", True)
+    action = f"{verb} {'' if exact else 'at least '}{pluralize(count, noun)}"
+    if flags["dry_run"]:
+        cli.print({"count": count, "exact": exact}, f"would {action.lower()}")
+        raise click.exceptions.Exit(0)
+    confirm(f"{action}?", yes=flags["yes"])
 
 
 def user_name(default: str = "operator") -> str:

@@ -193,6 +193,8 @@ def test_list_and_top_have_the_backlog_of_rq(
 
     assert ids() == [own, pickled, as_json, later]
     assert ids("--limit", "2") == [own, pickled]
+    cursor = shell("list", "--limit", "2").stderr.split()[-1]
+    assert ids("--cursor", cursor) == [as_json, later]
     assert ids("--name", "jobs.add") == [pickled, as_json]
     assert ids("--queue", "default") == [own, pickled, later]
     assert ids("--queue", "rq:default", "--state", "scheduled") == [later]
@@ -201,6 +203,14 @@ def test_list_and_top_have_the_backlog_of_rq(
     (shown,) = (one for one in shell.json("top")["queues"] if one["name"] == "rq:default")
     assert (shown["ready"], shown["scheduled"]) == (1, 1)
     assert shown["oldest_ready_ms"] is not None
+
+
+def test_a_job_that_is_found_twice_is_listed_once(shell: Shell, queue: Queue) -> None:
+    """That happens when it moves from one of RQ's keys to another while the list is read."""
+    job = queue.enqueue_in(HOUR, "jobs.pid")
+    queue.push_job_id(job.id)
+
+    assert [one["id"] for one in shell.json("list")] == [job.id]
 
 
 class MakesFolder:

@@ -2,98 +2,100 @@
 
 from __future__ import annotations
 
-from typing import Any
+import sys
+from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import printing_warnings
-from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import (
-    AT_ONCE_MAX,
     all_option,
     check_selection,
-    confirm,
+    confirm_count,
+    dry_run_option,
     ids_argument,
     limit_option,
     print_changed,
     yes_option,
 )
-from coordq.interfaces.cli.work.tasks.list_show import find_tasks, print_tasks
+from coordq.interfaces.cli.views.table import Column, Columns
+from coordq.interfaces.cli.views.text_format import format_age
+from coordq.interfaces.cli.work.tasks.list_show import (
+    cursor_option,
+    filter_options,
+    print_page,
+    read_filters,
+)
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.listing.model import ErrorGroup
 
 dead_letter_command = CLIGroup(
     "dead-letter", help="List, requeue and purge tasks that have used up their retries."
 )
 
-
 _filters = option_group(
-    option("--queue -q NAME", "Only tasks of this queue.", default=""),
-    option("--name -n NAME", "Only tasks with this name.", default=""),
+    filter_options,
+    option("--error TEXT", "Only tasks with this text in their error.", default=""),
+    option("--group KEY", "Only tasks of this group; see list --group-by-error.", default=""),
 )
-_age_option = option("--older-than", "Only tasks that failed longer ago than this.", type=DURATION)
+_selection = option_group(ids_argument, _filters, all_option, dry_run_option, yes_option)
+GROUP_COLUMNS: Final[Columns[ErrorGroup]] = (
+    Column("Group", lambda group: group.key),
+    Column("Count", lambda group: group.count, right=True),
+    Column("Newest", lambda group: format_age(group.newest_ms), right=True, drop=2),
+    Column("Tasks", lambda group: ", ".join(group.names), truncate=True, drop=1),
+    Column("Error", lambda group: f"{group.type}: {group.message}", truncate=True),
+)
 
 
 @dead_letter_command.command("list")
 @_filters
-@_age_option
 @limit_option()
-def dead_letter_list(cli: GlobalOptions, **filters: Any) -> None:
+@cursor_option
+@option("--group-by-error", "List all groups of similar errors instead.", is_flag=True)
+def dead_letter_list(cli: GlobalOptions, *, group_by_error: bool, **options: Any) -> None:
     """List dead letters, the newest first."""
-    print_tasks(cli, find_tasks(cli.client, state="failed", **filters))
+    if group_by_error:
+        filters = read_filters(cli, options | {"limit": None, "cursor": None})
+        groups = cli.client.dead_letters.groups(**filters)
+        cli.print_table(groups, GROUP_COLUMNS, empty="There are no dead letters.")
+    else:
+        print_page(cli, cli.client.dead_letters.list, read_filters(cli, options))
+
+
+def _confirmed(
+    cli: GlobalOptions, action: str, ids: tuple[str, ...], *, all: bool, yes: bool, **options: Any
+) -> dict[str, Any]:
+    """Counts the selected dead letters and asks for confirmation. Returns the client's options."""
+    dry_run, filters = options.pop("dry_run"), read_filters(cli, options)
+    check_selection(ids, filtered=all or bool(filters))
+    count = len(set(ids)) or cli.client.dead_letters.count(**filters)
+    confirm_count(cli, action, "dead letter", count, yes=yes, dry_run=dry_run)
+    return {**filters, "everything": all}
 
 
 @dead_letter_command.command("requeue")
-@ids_argument
-@_filters
-@all_option
-def dead_letter_requeue(
-    cli: GlobalOptions, *, ids: tuple[str, ...], queue: str, name: str, all: bool
-) -> None:
-    """Run dead letters again, with all their attempts; at most 10,000 at once."""
-    check_selection(ids, filtered=all or bool(queue or name))
+@_selection
+def dead_letter_requeue(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
+    """Run dead letters again, with all their attempts."""
+    options["yes"] |= bool(ids) or not sys.stdin.isatty()  # nothing is lost, so scripts may go on
+    selected = _confirmed(cli, "Requeue", ids, **options)
     with printing_warnings(cli):
-        requeued = cli.client.dead_letters.requeue(
-            *ids, queue=queue, name=name, everything=all, limit=AT_ONCE_MAX
-        )
+        requeued = cli.client.dead_letters.requeue(*ids, **selected)
     print_changed(cli, "requeued", requeued, ids)
 
 
 @dead_letter_command.command("purge")
-@ids_argument
-@_filters
-@_age_option
-@all_option
-@yes_option
-def dead_letter_purge(
-    cli: GlobalOptions,
-    *,
-    ids: tuple[str, ...],
-    queue: str,
-    name: str,
-    older_than: float | None,
-    all: bool,
-    yes: bool,
-) -> None:
-    """Delete dead letters permanently; at most 10,000 at once."""
+@_selection
+def dead_letter_purge(cli: GlobalOptions, *, ids: tuple[str, ...], **options: Any) -> None:
+    """Delete dead letters permanently."""
     from coordq.work.tasks.dead_letters.calls import describe_kept
 
-    check_selection(ids, filtered=all or bool(queue or name or older_than))
-    selected = pluralize(len(set(ids)), "dead letter") if ids else "all dead letters"
-    selected += f" named {name}" if name else ""
-    selected += f" of queue {queue}" if queue else ""
-    selected += f" older than {format_duration(older_than * 1000)}" if older_than else ""
-    confirm(f"Delete {selected} permanently?", yes=yes)
+    selected = _confirmed(cli, "Permanently delete", ids, **options)
     kept: dict[str, str] = {}
-    deleted = cli.client.dead_letters.purge(
-        *ids,
-        queue=queue,
-        name=name,
-        older_than=older_than or 0.0,
-        everything=all,
-        limit=AT_ONCE_MAX,
-        on_kept=kept.__setitem__,
-    )
+    deleted = cli.client.dead_letters.purge(*ids, on_kept=kept.__setitem__, **selected)
     if not kept:
         print_changed(cli, "deleted", deleted, ids)
         return

@@ -74,7 +74,8 @@ class AsyncTaskListAPI(AsyncAPIBase):
         It looks at about `max_scanned` entries, or at all for None. If there are more, the count
         is a lower bound, and its `exact` is False.
         """
-        return await AsyncTaskSearch(self._engine, select(state, **filters)).count(max_scanned)
+        search = AsyncTaskSearch(self._engine, select(state, **filters))
+        return TaskCount(len(await search.rows(max_scanned)), exact=not search.positions)
 
     async def cancel_many(
         self,
@@ -90,9 +91,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
         """
         wanted, reason = select(state, **filters), check_is_text("reason", reason)
         if wanted == Selection():
-            raise InvalidOption(
-                "Which tasks? Give a state, queue, name, tenant or time.", option="state"
-            )
+            raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
         done: set[str] = set()
         for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
             search, before = AsyncTaskSearch(self._engine, wanted, ended=False), len(done)

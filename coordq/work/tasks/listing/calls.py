@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import PAGE, Call
 from coordq.errors import UnrecognizedData
-from coordq.work.tasks.listing.model import Row, Selection
+from coordq.work.tasks.listing.model import NEVER_MS, Row, Selection
 from coordq.work.tasks.model import Task, read_task, unrecognized_task
 
 
@@ -19,8 +19,8 @@ class Scan(NamedTuple):
     scanned: int
     position: str
     """Where to go on; "" at the end."""
-    last_ms: int = -1
-    """The time of the last entry that it looked at; -1: unknown."""
+    last_ms: int = NEVER_MS
+    """The time of the last entry that it looked at, if that is known."""
 
 
 def list_tasks(
@@ -33,7 +33,7 @@ def list_tasks(
         head, after, stored = text.decode(errors="replace").split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
         error = _read_error(stored, name) if errors or by_error else ("", "")
-        return Row(task_id, int(float(since_ms)), after, shard, name, error)
+        return Row(task_id, int(since_ms), after, shard, name, error)
 
     def read(reply: Any) -> Scan:
         rows = [read_row(text) for text in reply[3:]]

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import cache
+from functools import lru_cache
 from typing import Final, NamedTuple, TypedDict, Unpack
 
 from coordq.base.json_fields import JSONFields
@@ -25,7 +25,8 @@ from coordq.work.tasks.stored_error import MESSAGE_MAX
 
 NEVER_MS: Final = 2**53
 NAMES_MAX: Final = 10
-_VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,][0-9a-f]+\b)*")
+_ZEROS: Final = "".join("0" if chr(code).isdigit() else chr(code) for code in range(128))
+_VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,](?:\d\w*|[0-9a-f]+\b))*")
 
 
 class Filters(TypedDict, total=False):
@@ -145,15 +146,19 @@ class ErrorGroup(JSONFields):
 
 def group_key(kind: str, message: str) -> str:
     """The key of an error's group: words with a digit, and long hexadecimal ones, are ignored."""
-    return _digest(f"{kind}\n{_VARIABLE.sub('#', message[:MESSAGE_MAX])}")
+    return _key_of_pattern(kind[:MESSAGE_MAX], message[:MESSAGE_MAX].translate(_ZEROS))
+
+
+@lru_cache(maxsize=256)
+def _key_of_pattern(kind: str, message: str) -> str:
+    return _digest(f"{kind}\n{_VARIABLE.sub('#', message)}")
 
 
 def group_errors(rows: Iterable[Row]) -> list[ErrorGroup]:
     """Groups rows that have their errors, the largest group first."""
     members: dict[str, list[Row]] = defaultdict(list)
-    key_of = cache(group_key)
     for row in sorted(rows, key=lambda row: -row.since_ms):
-        members[key_of(*row.error)].append(row)
+        members[group_key(*row.error)].append(row)
     groups = []
     for key, own in members.items():
         names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))

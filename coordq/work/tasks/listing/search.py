@@ -14,21 +14,13 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.calls import Scan
-from coordq.work.tasks.listing.model import (
-    NEVER_MS,
-    Row,
-    Selection,
-    TaskCount,
-    TaskPage,
-    read_cursor,
-    write_cursor,
-)
-from coordq.work.tasks.model import Task
+from coordq.work.tasks.listing.model import Row, Selection, TaskPage, read_cursor, write_cursor
+from coordq.work.tasks.model import Task, TaskState
 
 UNFINISHED: Final = ("w", "d", "q", "r", "p")
 """In the order of a task's life, so that a task that moves on during a search is still found."""
 _SHOWN_ORDER: Final = "rpqdwfsc"
-_CALL_WORK: Final = 250
+_CALL_WORK: Final = 200
 """What a call that had to stop counts for at least: it may have passed many empty queues."""
 
 
@@ -74,10 +66,6 @@ class AsyncTaskSearch:
             found |= {row.id: row for row in await self.next_rows()}
         return list(found.values())
 
-    async def count(self, max_scanned: int | None) -> TaskCount:
-        """Counts the tasks that match. Raises InvalidOption."""
-        return TaskCount(len(await self.rows(max_scanned)), exact=not self.positions)
-
     def _goes_on(self, max_scanned: int | None) -> bool:
         in_budget = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
         return in_budget and bool(self.positions)
@@ -93,16 +81,12 @@ class AsyncTaskSearch:
             scan = await self._scan(source, position, limit or PAGE)
             self.scanned += scan.scanned
             self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
-            end = Row("", NEVER_MS if scan.last_ms < 0 else scan.last_ms, scan.position)
-            sources.append(
-                [
-                    (-row.since_ms if by_time else turn, source, row)
-                    for turn, row in enumerate([*scan.rows, end])
-                ]
-            )
+            end = Row("", scan.last_ms, scan.position)
+            rows, tie = enumerate([*scan.rows, end]), _SHOWN_ORDER.index(source[0])
+            sources.append([(-row.since_ms if by_time else n, tie, source, row) for n, row in rows])
         taken: list[Row] = []
         is_full, passed_over = False, set()
-        for _, source, row in heapq.merge(*sources, key=lambda entry: entry[0]):
+        for _, _, source, row in heapq.merge(*sources):
             if source in passed_over or (row.id and is_full):
                 passed_over.add(source)
                 continue
@@ -113,6 +97,9 @@ class AsyncTaskSearch:
                 del self.positions[source]
             # After the last row that a shard has sent, its next one may be the newest of all.
             is_full |= len(taken) == limit or (by_time and not row.id and bool(row.position))
+        if by_time and taken and self._wanted.state is TaskState.FAILED:
+            start = f"{taken[-1].since_ms} z"  # for shards without a row yet: skips later failures
+            self.positions = {one: at or start for one, at in self.positions.items()}
         return taken
 
     async def _scan(self, source: str, position: str, want: int) -> Scan:

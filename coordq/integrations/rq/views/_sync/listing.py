@@ -25,7 +25,7 @@ from coordq.integrations.rq.views._sync.jobs import try_command
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.calls import Scan
 from coordq.work.tasks.listing.model import Filters, Row, Selection, TaskPage, select
-from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
 
@@ -60,7 +60,7 @@ def list_with_jobs(
 
 
 class _AsyncJobSearch(TaskSearch):
-    """Also reads the jobs that have no task yet, from sources `rq <state> <RQ's queue>`."""
+    """Also reads the jobs that have no task yet, from sources `<letter> rq <RQ's queue>`."""
 
     def __init__(self, engine: Engine, wanted: Selection, queue: str, rq_queues: list[str]) -> None:
         super().__init__(engine, replace(wanted, name=""))  # a job has the name of its function
@@ -71,19 +71,19 @@ class _AsyncJobSearch(TaskSearch):
         own = [one for one in rq_queues if wanted.queue in {"", queue_of_tasks(one)}]
         states = [one for one in _WAITING_IN if wanted.state in {None, one} and not wanted.tenant]
         self.positions = {
-            f"rq {state} {one}": "" for state in states for one in own
+            f"{state.letter} rq {one}": "" for state in states for one in own
         } | self.positions
 
     def _scan(self, source: str, position: str, want: int) -> Scan:
-        if not source.startswith("rq "):
+        if source[1:5] != " rq ":
             return super()._scan(source, position, want)
-        _, state, queue = source.split(" ", 2)
-        command, key = _WAITING_IN[TaskState(state)]
+        state, queue = BY_LETTER[source[0]], source[5:]
+        command, key = _WAITING_IN[state]
         first, amount, rows = int(position or 0), min(want + 1, PAGE), []
         ids = try_command(self._engine, command, key(queue), first, first + amount - 1) or ()
         for after, job_id in enumerate(ids, first + 1):
             if job := jobs.read_job(self._engine, job_id.decode(errors="replace")):
-                task = _as_task(job, queue, TaskState(state))
+                task = _as_task(job, queue, state)
                 if self._wanted.since_ms <= task.since_ms < self._wanted.until_ms:
                     self._jobs[task.id] = task
                     rows.append(Row(task.id, task.since_ms, str(after), shard=-1))

@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordq.base.wording import pluralize
 from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
-from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.shared_options import (
+    confirm_count,
+    dry_run_option,
+    ids_argument,
+    yes_option,
+)
 from coordq.interfaces.cli.views.table import print_json, print_text
+from coordq.interfaces.cli.work.tasks.list_show import (
+    STATES,
+    filter_options,
+    read_filters,
+    state_option,
+)
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -23,17 +36,30 @@ Outcome = tuple[str, dict[str, Any]]
 
 
 @click.command("cancel", cls=CLICommand)
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@ids_argument
+@state_option
+@filter_options
 @option("--reason TEXT", default="cancelled by request")
+@dry_run_option
 @yes_option
-def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes: bool) -> None:
+def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, **flags: Any) -> None:
     """Cancel tasks; running ones are interrupted.
 
     The tasks that they have spawned are cancelled too, unless they are detached. The id of one
-    of RQ's jobs stops that job, if a coordq worker runs it.
+    of RQ's jobs stops that job, if a coordq worker runs it. Filters select instead of ids.
     """
-    if len(set(ids)) > 1:
-        confirm(f"Cancel {len(set(ids))} tasks?", yes=yes)
+    ask = partial(confirm_count, cli, "Cancel", "task", dry_run=flags.pop("dry_run"))
+    yes, filters = flags.pop("yes"), read_filters(cli, flags)
+    if bool(ids) == bool(filters):
+        raise click.UsageError("Give either IDs, or filters such as --queue.")
+    if filters:
+        states = [one for one in STATES[:5] if filters.get("state", one) == one]  # unfinished
+        counts = [cli.client.tasks.count(**filters | {"state": one}) for one in states]
+        ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)
+        cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)
+        cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
+        return
+    ask(len(set(ids)), yes=yes or len(set(ids)) == 1)
 
     def cancel(client: Client, task_id: str) -> Outcome:
         try:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from datetime import datetime, timedelta
 from functools import partial
 from threading import Event as Pause
 from typing import TYPE_CHECKING, Any, Final
@@ -11,10 +13,10 @@ import click
 
 from coordq.base.terminal import printable
 from coordq.errors import TaskNotFound
-from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, pointing_to_flow, why_task_waits
-from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.param_types import DURATION, PAST_TIME
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.cli.views.table import (
     print_block,
@@ -35,6 +37,7 @@ from coordq.interfaces.cli.views.verdict import result_lines
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
 
 STATES: Final = (
@@ -48,63 +51,71 @@ STATES: Final = (
     "cancelled",
 )
 WAITING: Final = ("waiting", "suspended")
-READ_MAX: Final = 100_000
-"""How many tasks --older-than reads at most."""
+LIMIT_MAX: Final = 100_000
 FOLLOW_INTERVAL_S: Final = 0.3
 _id_argument = click.argument("task_id", metavar="ID")
+state_option = option("--state -s", "Only tasks in this state.", choices=STATES)
+cursor_option = option("--cursor TEXT", "Continue a list where its previous page ended.")
+filter_options = option_group(
+    option("--queue -q NAME", "Only tasks of this queue.", default=""),
+    option("--name -n NAME", "Only tasks with this name.", default=""),
+    option("--tenant NAME", "Only tasks of this tenant.", default=""),
+    option("--since", "Only tasks in their state since this time or later.", type=PAST_TIME),
+    option("--until", "Only tasks in their state since before this time.", type=PAST_TIME),
+    option("--older-than DURATION", "The same as --until with a duration.", type=PAST_TIME),
+)
 
 
 @click.command("list", cls=CLICommand)
-@option("--state -s", "Only tasks in this state.", choices=STATES)
-@option("--queue -q NAME", "Only tasks of this queue.", default="")
-@option("--name -n NAME", "Only tasks with this name.", default="")
-@option("--older-than", "Only tasks that are in their state for longer than this.", type=DURATION)
-@limit_option(READ_MAX)
+@state_option
+@filter_options
+@limit_option(LIMIT_MAX)
+@cursor_option
 @option("--watch -w", "Update the list every second.", is_flag=True)
-def list_command(cli: GlobalOptions, *, watch: bool, **filters: Any) -> None:
+def list_command(cli: GlobalOptions, *, watch: bool, **options: Any) -> None:
     """List tasks.
 
-    Running tasks come first, then suspended, ready, scheduled and waiting ones, dead letters, and
-    tasks that have ended recently. RQ's jobs have RQ's id, and the name of their function.
+    The states share each page. Running tasks come first, then suspended, ready, scheduled and
+    waiting ones, dead letters, and tasks that have ended recently. RQ's jobs have RQ's id, and the
+    name of their function.
     """
-    find = partial(find_tasks, cli.client, rq_jobs=True, **filters)
+    from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
 
+    find: Callable[..., TaskPage] = cli.client.tasks.list
+    if KNOWS_RQ:
+        from coordq.integrations.rq.views._sync.listing import list_with_jobs
+
+        find = partial(list_with_jobs, cli.client.engine)
     if watch and not cli.json:
         from coordq.interfaces.cli.views.live import watch_tasks
 
-        watch_tasks(find)
+        watch_tasks(lambda: find(**read_filters(cli, options)))
         return
-    print_tasks(cli, find())
+    print_page(cli, find, read_filters(cli, options))
 
 
-def find_tasks(
-    client: Client,
-    *,
-    state: str | None,
-    queue: str,
-    name: str,
-    older_than: float | None,
-    limit: int,
-    rq_jobs: bool = False,
-) -> list[Task]:
-    """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
-    from coordq.base.clock import redis_now_ms
-    from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
-
-    engine, most = client.engine, limit if older_than is None else READ_MAX
-    latest_ms = math.inf if older_than is None else redis_now_ms() - older_than * 1000
-    if rq_jobs and KNOWS_RQ:
-        from coordq.integrations.rq.views._sync.listing import list_with_jobs
-
-        tasks = list_with_jobs(engine, state=state, queue=queue, name=name, limit=most)
-    else:
-        tasks = client.tasks.list(state=state, queue=queue, name=name, limit=most)
-    return [task for task in tasks if task.since_ms <= latest_ms][:limit]
+def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
+    """The options that were given, with durations turned into times by Redis's clock."""
+    given = {name: value for name, value in options.items() if value not in {None, ""}}
+    for name, value in given.items():
+        if isinstance(value, timedelta):
+            seconds, microseconds = map(int, cli.client.engine.execute(0, "TIME"))
+            given[name] = round(seconds + microseconds / 1e6 - value.total_seconds(), 3)
+        elif isinstance(value, datetime):
+            given[name] = value.timestamp()
+    if "older_than" in given:
+        given["until"] = min(given.pop("older_than"), given.get("until", math.inf))
+    return given
 
 
-def print_tasks(cli: GlobalOptions, tasks: list[Task]) -> None:
-    """Print a list of tasks."""
-    cli.print_table(tasks, TASK_COLUMNS, empty="There are no tasks.")
+def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[str, Any]) -> None:
+    """Print a page of tasks, and on stderr how to get the next one."""
+    page = find(**options)
+    cli.print_table(page, TASK_COLUMNS, empty="There are no tasks.")
+    if page.cursor:  # it only fits the same times, but a duration means another one each time
+        times = [f"--{key} {at} " for key, at in options.items() if isinstance(at, float)]
+        more = f"For the next page add: {''.join(times)}--cursor {page.cursor}"
+        print_text(f"Stopped after {page.scanned:,} entries. {more}", err=True)
 
 
 @click.command("show", cls=CLICommand)

@@ -73,7 +73,8 @@ class TaskListAPI(APIBase):
         It looks at about `max_scanned` entries, or at all for None. If there are more, the count
         is a lower bound, and its `exact` is False.
         """
-        return TaskSearch(self._engine, select(state, **filters)).count(max_scanned)
+        search = TaskSearch(self._engine, select(state, **filters))
+        return TaskCount(len(search.rows(max_scanned)), exact=not search.positions)
 
     def cancel_many(
         self,
@@ -89,9 +90,7 @@ class TaskListAPI(APIBase):
         """
         wanted, reason = select(state, **filters), check_is_text("reason", reason)
         if wanted == Selection():
-            raise InvalidOption(
-                "Which tasks? Give a state, queue, name, tenant or time.", option="state"
-            )
+            raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
         done: set[str] = set()
         for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
             search, before = TaskSearch(self._engine, wanted, ended=False), len(done)
