@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Client
+from coordq import Client, Task
 from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.listing import calls
@@ -59,7 +59,7 @@ def test_pages_of_dead_letters_are_stable_while_others_come_and_go(any_client: C
     for _ in range(6):
         end_all(any_client, 10)
     before = {task.id for task in any_client.dead_letters.list()}
-    seen = []
+    seen: list[Task] = []
     for page in pages(any_client.dead_letters.list, limit=7):
         seen += page
         any_client.dead_letters.purge(page[-1].id)

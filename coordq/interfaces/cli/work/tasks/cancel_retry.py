@@ -54,7 +54,7 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, **f
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
         states = [one for one in STATES[:5] if filters.get("state", one) == one]  # unfinished
-        counts = [cli.client.tasks.count(**filters | {"state": one}) for one in states]
+        counts = [cli.client.tasks.count(**dict[str, Any](filters, state=one)) for one in states]
         ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)
         cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)
         cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
