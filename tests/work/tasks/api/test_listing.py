@@ -129,10 +129,10 @@ def test_a_bounded_search_says_how_far_it_has_looked(client: Client) -> None:
     enqueue(client, 900, delay=600)
     page = client.tasks.list(name="rare", max_scanned=300)
 
-    assert (page, page.scanned, bool(page.cursor)) == ([], 400, True)
+    assert (page, page.scanned, bool(page.cursor)) == ([], 300, True)
     assert [task.id for task in client.tasks.list(name="rare", cursor=page.cursor)] == wanted
     assert [task.id for task in client.tasks.list(name="rare")] == wanted
-    assert client.tasks.count(max_scanned=300).to_json() == {"count": 400, "exact": False}
+    assert client.tasks.count(max_scanned=300).to_json() == {"count": 300, "exact": False}
     assert client.tasks.count().to_json() == {"count": 901, "exact": True}
 
 
