@@ -1,0 +1,80 @@
+"""Decides who may use the dashboard, and keeps other sites from using it through a browser."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from coordq.interfaces.http_server import Caller
+
+SECURITY_HEADERS: Final = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+
+
+def is_from_own_page(request: Request) -> bool:
+    """Whether a request was sent by a page of the dashboard, which prevents CSRF.
+
+    A form of another site cannot set htmx's header. Its scripts can if the application allows that
+    by CORS, so the browser is also asked where the request comes from: by `Sec-Fetch-Site`, or
+    else by `Origin`. These are the defenses that OWASP's CSRF cheat sheet describes.
+    """
+    headers = request.headers
+    if "hx-request" not in headers:
+        return False
+    if "sec-fetch-site" in headers:
+        return headers["sec-fetch-site"] == "same-origin"
+    return headers.get("origin", "").partition("://")[2] in {"", headers.get("host")} and (
+        headers.get("origin") != "null"
+    )
+
+
+class TokenLogin:
+    """Exchanges the token in a link for a cookie, and recognizes that cookie afterwards.
+
+    Browsers send a cookie to all ports of a host. So its name has the port, and its value is only a
+    digest, which no other server of coordq accepts as a token.
+    """
+
+    def __init__(self, tokens: Mapping[str, Caller], port: int) -> None:
+        self._callers = {_digest(_digest(token)): caller for token, caller in tokens.items()}
+        self._cookie = f"coordq-dashboard-{port}"
+
+    def authorize(self, request: Request) -> Caller | None:
+        """Returns the owner of the request's cookie."""
+        return self._callers.get(_digest(request.cookies.get(self._cookie, "")))
+
+    def wrap(self, app: ASGIApp) -> ASGIApp:
+        """Returns an application that answers links with a valid token, and passes on the rest."""
+
+        async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
+            answer = self._log_in(Request(scope)) if scope["type"] == "http" else None
+            await (answer or app)(scope, receive, send)
+
+        return with_login
+
+    def _log_in(self, request: Request) -> RedirectResponse | None:
+        value = _digest(request.query_params.get("token", "").strip())
+        if _digest(value) not in self._callers:
+            return None
+        url = request.url.remove_query_params("token")
+        target = "/" + url.path.lstrip("/\\") + (f"?{url.query}" if url.query else "")
+        response = RedirectResponse(target, 303, SECURITY_HEADERS)
+        is_secure = "https" in {url.scheme, request.headers.get("x-forwarded-proto")}
+        response.set_cookie(self._cookie, value, httponly=True, samesite="lax", secure=is_secure)
+        return response
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(f"dashboard {text}".encode(errors="replace")).hexdigest()

@@ -1,0 +1,191 @@
+"""The ASGI application: it checks who asks, renders pages, and runs actions."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+from markupsafe import Markup
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, PlainTextResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from coordq._sync.client import Client
+from coordq.errors import CoordqError, InvalidInput, InvalidOption, NotFound, RedisUnreachable
+from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.dashboard.access import SECURITY_HEADERS, is_from_own_page
+from coordq.interfaces.dashboard.cache import ReadCache
+from coordq.interfaces.dashboard.page import Page, Params, Visit
+from coordq.interfaces.dashboard.pages import ACTIONS, NAVIGATION, PAGES
+from coordq.interfaces.dashboard.rendering import TEMPLATES, digest
+from coordq.interfaces.http_server import MAX_BODY_BYTES, Caller
+
+FIRST_BYTE_S: Final = 0.12
+"""A page that takes longer is sent without its content, which the browser then asks for."""
+ANSWER_S: Final = 4.0
+"""When the content takes longer, the page says that Redis has not answered yet."""
+THREADS: Final = 16
+_STATUS: Final = {RedisUnreachable: 503, NotFound: 404, InvalidInput: 400, CoordqError: 409}
+
+User = Caller | str | None
+Authorize = Callable[[Any], User | Awaitable[User]]
+
+_log = logging.getLogger("coordq.dashboard")
+
+
+def create_app(client: Client, *, authorize: Authorize, read_only: bool = False) -> Starlette:
+    """Returns the dashboard as an ASGI application, which can be mounted under any path.
+
+    Args:
+        client: A client from `coordq.connect`. The dashboard calls it in threads of its own, so it
+            does not block your event loop.
+        authorize: A function or coroutine function that receives Starlette's `Request`, for each
+            request. It returns the name of the user, or None to refuse the request. To let a user
+            look but not act, it returns `Caller(name, can_write=False)`.
+        read_only: Whether all actions are hidden and refused.
+
+    Raises:
+        InvalidOption: The client is not one from `coordq.connect`.
+
+    """
+    if not isinstance(client, Client):
+        message = "The dashboard needs a client from `coordq.connect()`, also in async code."
+        raise InvalidOption(message, option="client")
+    site = _Dashboard(client, authorize, read_only=read_only)
+    static = StaticFiles(packages=[("coordq.interfaces.dashboard", "static")])
+    return Starlette(
+        routes=[
+            Mount("/static", static),
+            Route("/actions", site.act, methods=["POST"]),
+            *(Route(page.path, partial(site.show, page)) for page in PAGES),
+        ]
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    """The part of a page that is updated, or its JSON."""
+
+    text: str
+    status: int = 200
+    version: str = ""
+
+
+class _Dashboard:
+    def __init__(self, client: Client, authorize: Authorize, *, read_only: bool) -> None:
+        self._client, self._authorize, self._read_only = client, authorize, read_only
+        self._cache = ReadCache()
+        self._threads = ThreadPoolExecutor(THREADS, "coordq-dashboard")
+
+    async def _visit(self, request: Request) -> Visit | None:
+        """Returns what a request asks for; None if it is refused."""
+        user = await run_in_threadpool(self._authorize, request)
+        user = await user if inspect.isawaitable(user) else user
+        if not user:
+            return None
+        if not isinstance(user, Caller | str):
+            message = f"`authorize` returned {user!r:.80}. Return the user's name, or None."
+            raise InvalidOption(message, option="authorize")
+        caller = Caller(user, can_write=True) if isinstance(user, str) else user
+        prefix, params = request.scope.get("root_path", ""), Params(request.query_params)
+        path = request.scope["path"].removeprefix(prefix)
+        can_write = caller.can_write and not self._read_only
+        return Visit(self._client, self._cache, prefix, path, params, can_write, caller.name)
+
+    async def show(self, page: Page, request: Request) -> Response:
+        """Sends a whole page, or only its content when the page asks for an update."""
+        known = request.headers.get("x-coordq-version")
+        if (visit := await self._visit(request)) is None:
+            prefix, by_token = request.scope.get("root_path", ""), "coordq.caller" in request.scope
+            return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
+        key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write)
+        asked = replace(visit, user="")
+        future = self._cache.get(key, partial(_load, page, asked), page.keep_s, self._threads)
+        is_whole = known is None and page.template is not None
+        patience_s = FIRST_BYTE_S if is_whole else ANSWER_S
+        await asyncio.wait([asyncio.wrap_future(future)], timeout=patience_s)
+        content = future.result() if future.done() else None
+        if is_whole:
+            body = Markup(content.text) if content else None  # noqa: S704 - from our templates
+            shown = {"page": page, "navigation": NAVIGATION, "content": content, "body": body}
+            text = _render("layout.html", visit=visit, **shown)
+            return _html(text, content.status if content else 200)
+        if content is None or content.status == _STATUS[RedisUnreachable]:
+            state = "unreachable" if content else "slow"
+            status = 503 if known is None else 204
+            return Response(None, status, SECURITY_HEADERS | {"X-Coordq-Redis": state})
+        if content.version == known:
+            return Response(None, 204, SECURITY_HEADERS)
+        return Response(
+            content.text.encode(errors="backslashreplace"),
+            content.status if known is None else 200,
+            SECURITY_HEADERS | {"X-Coordq-Version": content.version},
+            "text/html" if page.template else "application/json",
+        )
+
+    async def act(self, request: Request) -> Response:
+        """Runs the action that a form names, or first asks whether it should."""
+        visit = await self._visit(request)
+        if visit is None or not visit.can_write or not is_from_own_page(request):
+            text = "You may not change anything here, or the request came from another site."
+            return _html(_render("feedback.html", problem=text), 403)
+        size = request.headers.get("content-length", "")
+        if not size.isdecimal() or int(size) > MAX_BODY_BYTES:
+            return PlainTextResponse("The form is too large.", 413, SECURITY_HEADERS)
+        form = Params(parse_qsl((await request.body()).decode(errors="replace")))
+        if form["action"] not in ACTIONS:
+            return PlainTextResponse("There is no such action.", 400, SECURITY_HEADERS)
+        return _html(await run_in_threadpool(_act, replace(visit, params=form)))
+
+
+def _load(page: Page, visit: Visit) -> _Content:
+    """Reads and renders the content of a page. An error becomes its content."""
+    try:
+        context, status = page.load(visit), 200
+        text = _render(page.template, visit=visit, **context) if page.template else None
+    except Exception as error:
+        status = next((code for kind, code in _STATUS.items() if isinstance(error, kind)), 500)
+        is_ours = isinstance(error, CoordqError)
+        if not is_ours:
+            _log.exception("The page %r could not be shown.", visit.path)
+        context = {"error": str(error) if is_ours else "The dashboard's log says what went wrong."}
+        text = page.template and _render("error.html", visit=visit, status=status, **context)
+    text = json_text(context) if text is None else text
+    return _Content(text, status, digest(text))
+
+
+def _act(visit: Visit) -> str:
+    """Returns the question, the outcome or the error of an action, as HTML."""
+    name = visit.params["action"]
+    action = ACTIONS[name]
+    facts = {key: text for key, text in visit.params.items() if key not in {"action", "confirmed"}}
+    try:
+        if action.ask and not visit.params["confirmed"]:
+            return _render("feedback.html", visit=visit, question=action.ask(visit))
+        try:
+            outcome = action.run(visit)
+        finally:
+            visit.cache.clear()
+    except CoordqError as error:
+        _log.warning("%r could not %s %.2000r: %r", visit.user, name, facts, error.message)
+        return _render("feedback.html", problem=error.message)
+    _log.info("%r did %s %.2000r: %r", visit.user, name, facts, outcome)
+    return _render("feedback.html", outcome=outcome)
+
+
+def _render(template: str, **context: Any) -> str:
+    return TEMPLATES.get_template(template).render(context)
+
+
+def _html(text: str, status: int = 200) -> Response:
+    return HTMLResponse(text.encode(errors="backslashreplace"), status, SECURITY_HEADERS)

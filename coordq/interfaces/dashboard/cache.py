@@ -1,0 +1,62 @@
+"""Lets all open tabs share what was read from Redis a moment ago."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass, field
+from math import inf
+from threading import Lock
+from typing import Any, TypeVar
+
+from coordq.base.clock import monotonic
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Entry:
+    future: Future[Any] = field(default_factory=Future)
+    expires_at: float = inf
+
+
+class ReadCache:
+    """Runs a read once for all who ask while it runs, and keeps its outcome for a short time."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, _Entry] = {}
+        self._lock = Lock()
+
+    def get(
+        self, key: Hashable, read: Callable[[], T], keep_s: float, executor: Executor | None = None
+    ) -> Future[T]:
+        """Returns the outcome of `read`, which runs in `executor`, or else in this thread.
+
+        A read that takes longer than `keep_s` is kept for as long as it took, so that no page keeps
+        Redis busy for more than half of the time.
+        """
+        with self._lock:
+            now = monotonic()
+            self._entries = {at: one for at, one in self._entries.items() if one.expires_at > now}
+            if key in self._entries:
+                return self._entries[key].future
+            entry = self._entries[key] = _Entry()
+
+        def fill() -> None:
+            began = monotonic()
+            try:
+                entry.future.set_result(read())
+            except Exception as error:  # noqa: BLE001 - raised to those who wait
+                entry.future.set_exception(error)
+            entry.expires_at = monotonic() + max(keep_s, monotonic() - began)
+
+        if executor is None:
+            fill()
+        else:
+            executor.submit(fill)
+        return entry.future
+
+    def clear(self) -> None:
+        """Forgets everything, so that the effect of an action shows at once."""
+        with self._lock:
+            self._entries = {}

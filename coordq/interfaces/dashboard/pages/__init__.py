@@ -1,0 +1,11 @@
+"""All pages and actions. Each module has those of one entry of the navigation."""
+
+from typing import Final
+
+from coordq.interfaces.dashboard.pages import approvals, dead_letters, overview, queues, tasks
+
+_MODULES: Final = (overview, queues, tasks, approvals, dead_letters)
+
+PAGES: Final = [page for module in _MODULES for page in module.PAGES]
+ACTIONS: Final = {name: one for module in _MODULES for name, one in module.ACTIONS.items()}
+NAVIGATION: Final = [module.PAGES[0] for module in _MODULES]

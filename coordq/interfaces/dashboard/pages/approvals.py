@@ -1,0 +1,24 @@
+"""The proposals that wait for a person."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
+
+
+def _approvals(visit: Visit) -> Context:
+    return {"requests": visit.slice(visit.shared(visit.client.tasks.approvals))}
+
+
+def _answer(visit: Visit) -> str:
+    """Answers the request that the user has seen, and no later one of the same task."""
+    tasks, form = visit.client.tasks, visit.params
+    is_approved = form["answer"] == "approve"
+    answer = tasks.approve if is_approved else tasks.reject
+    answer(form["id"], request=form["request"], note=form["note"], by=visit.user)
+    return f"{'Approved' if is_approved else 'Rejected'} the request of task {form['id']}."
+
+
+PAGES: Final = (Page("/approvals", "Approvals", "approvals.html", _approvals),)
+ACTIONS: Final = {"answer-approval": Action(_answer)}

@@ -1,0 +1,58 @@
+"""Dead letters, grouped by their error."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import fixed_times, read_filters, until_now
+from coordq.interfaces.rq_jobs import name_jobs
+
+
+def _filters(visit: Visit) -> dict[str, Any]:
+    return read_filters(visit.params, "error", "group")
+
+
+def _dead_letters(visit: Visit) -> Context:
+    return {"found": visit.attempt(_find, visit)}
+
+
+def _find(visit: Visit) -> Context:
+    """Reads the groups; if one group is chosen, also a page of its tasks."""
+    letters, filters = visit.client.dead_letters, _filters(visit)
+    groups = letters.groups(**filters)
+    found = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
+    if "group" not in filters:
+        return found
+    page = letters.list(**filters, limit=PAGE_SIZE, cursor=visit.params["cursor"] or None)
+    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
+    return found | {"tasks": name_jobs(visit.client, page), "next": following}
+
+
+def _ask(verb: str, text: str, visit: Visit) -> Question:
+    filters = until_now(_filters(visit))
+    amount = pluralize(visit.client.dead_letters.count(**filters), "dead letter")
+    return Question(f"{verb} {amount}?", text, f"{verb} {amount}", fixed_times(filters))
+
+
+def _requeue(visit: Visit) -> str:
+    done = visit.client.dead_letters.requeue(**_filters(visit))
+    return f"Requeued {pluralize(done, 'dead letter')}."
+
+
+def _delete(visit: Visit) -> str:
+    kept: dict[str, str] = {}
+    done = visit.client.dead_letters.purge(**_filters(visit), on_kept=kept.__setitem__)
+    note = f" Kept {len(kept):,} that unfinished flows or tasks still need." if kept else ""
+    return f"Deleted {pluralize(done, 'dead letter')}.{note}"
+
+
+PAGES: Final = (Page("/dead-letters", "Dead letters", "dead_letters.html", _dead_letters),)
+ACTIONS: Final = {
+    "requeue-dead-letters": Action(
+        _requeue, partial(_ask, "Requeue", "They run again, each with all of its attempts.")
+    ),
+    "delete-dead-letters": Action(_delete, partial(_ask, "Delete", "This cannot be undone.")),
+}

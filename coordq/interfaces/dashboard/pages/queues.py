@@ -1,0 +1,51 @@
+"""Queues, with their limits and tenants."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.base.wording import pluralize
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.rq_jobs import stats_with_jobs
+
+
+def _queues(visit: Visit) -> Context:
+    client, wanted = visit.client, visit.params["q"].strip().casefold()
+    stats = visit.shared(stats_with_jobs, client)
+    queues = [queue for queue in stats.queues if wanted in queue.name.casefold()]
+    if visit.params["sort"] == "backlog":
+        queues.sort(key=lambda queue: -queue.backlog)
+    elif visit.params["sort"] == "oldest":
+        queues.sort(key=lambda queue: -(queue.oldest_ready_ms or 0))
+    return {
+        "queues": visit.slice(queues),
+        "limits": visit.slice(visit.shared(client.limits.list), "limits"),
+        "tenants": visit.slice(visit.shared(client.tenants.list), "tenants"),
+    }
+
+
+def _pause(visit: Visit) -> str:
+    queue = visit.client.queues.pause(visit.params["queue"])
+    return f"Paused the queue {queue.name}. Its running tasks continue."
+
+
+def _resume(visit: Visit) -> str:
+    return f"Resumed the queue {visit.client.queues.resume(visit.params['queue']).name}."
+
+
+def _ask_purge(visit: Visit) -> Question:
+    queue = visit.client.queues.get(visit.params["queue"])
+    text = f"All ready and scheduled tasks are cancelled. It has {queue.backlog:,} of them now."
+    return Question(f"Purge the queue {queue.name}?", text, "Purge the queue")
+
+
+def _purge(visit: Visit) -> str:
+    return f"Cancelled {pluralize(visit.client.queues.purge(visit.params['queue']), 'task')}."
+
+
+PAGES: Final = (Page("/queues", "Queues", "queues.html", _queues),)
+ACTIONS: Final = {
+    "pause-queue": Action(_pause),
+    "resume-queue": Action(_resume),
+    "purge-queue": Action(_purge, _ask_purge),
+}

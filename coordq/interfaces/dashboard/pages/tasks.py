@@ -1,0 +1,133 @@
+"""The list of tasks, and the page of one task or one of RQ's jobs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.wording import pluralize
+from coordq.errors import FlowNotFound, TaskNotFound, WaitTimeout
+from coordq.interfaces import rq_jobs
+from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import fixed_times, read_filters, until_now
+from coordq.work.tasks.model import TaskState
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.model import Task
+
+OUTPUT_S: Final = 0.3
+"""For how long one request collects output."""
+
+
+def _tasks(visit: Visit) -> Context:
+    return {"states": list(TaskState), "found": visit.attempt(_find, visit)}
+
+
+def _find(visit: Visit) -> Context:
+    filters = read_filters(visit.params, "state")
+    cursor = visit.params["cursor"] or None
+    page = rq_jobs.list_tasks(visit.client, **filters, limit=PAGE_SIZE, cursor=cursor)
+    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
+    return {"tasks": page, "next": following, "is_filtered": bool(filters)}
+
+
+def _task(visit: Visit) -> Context:
+    """Reads the task with an id; else the flow or the job, since people paste any id."""
+    client, task_id = visit.client, visit.params["id"].strip()
+    try:
+        task = client.tasks.get(task_id, load_blobs=False)
+    except TaskNotFound as error:
+        with suppress(FlowNotFound):
+            return {"flow": client.flows.get(task_id, steps=False)}
+        job = rq_jobs.find_rq_job(client, task_id, error)
+        return {"job": job, "why": client.tasks.why(task_id)}
+    is_waiting = not task.state.ended and task.state != "running"
+    steps = client.tasks.steps(task.id, load_blobs=False)
+    children = visit.slice(list(client.tasks.children(task.id).items()), "children")
+    return {
+        "task": task,
+        "why": client.tasks.why(task.id) if is_waiting or rq_jobs.is_job(task) else "",
+        "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
+        "budgets": client.tasks.budgets(task.id),
+        "log": client.tasks.logs(task.id),
+        "all_steps": steps,
+        "steps": visit.slice(steps, "steps"),
+        "children": children,
+        "spawned": [_child(visit, key, child_id) for key, child_id in children.rows],
+    }
+
+
+def _child(visit: Visit, key: str, task_id: str) -> Context:
+    """Reads a spawned task, which may have expired, and what its own steps have cost."""
+    child: Task | None = None
+    cost = 0.0
+    with suppress(TaskNotFound):
+        child = visit.client.tasks.get(task_id, load_blobs=False)
+        cost = sum(step.cost for step in visit.client.tasks.steps(task_id, load_blobs=False))
+    took_ms = child.since_ms - child.created_ms if child and child.state.ended else 0
+    return {"key": key, "id": task_id, "task": child, "cost": cost, "duration_ms": took_ms}
+
+
+def _download(visit: Visit) -> Context:
+    tasks, task_id = visit.client.tasks, visit.params["id"]
+    task = tasks.get(task_id, load_blobs=False).to_json()
+    return task | {"steps": tasks.steps(task_id, load_blobs=False), "log": tasks.logs(task_id)}
+
+
+def _output(visit: Visit) -> Context:
+    """Reads what a task has emitted after a cursor. An item without a text withdraws chunks."""
+    cursor, items, has_ended = visit.params["after"], [], False
+    with suppress(WaitTimeout):
+        stream = visit.client.tasks.stream(visit.params["id"], after=cursor, timeout=OUTPUT_S)
+        for item in stream:
+            cursor, has_ended = item.cursor, item.kind == "end"
+            text = item.chunk if isinstance(item.chunk, str) else json_text(item.chunk) + "\n"
+            if not has_ended:
+                items.append([item.step, item.index, text if item.kind == "chunk" else None])
+    return {"items": items, "cursor": cursor, "has_ended": has_ended}
+
+
+def _ask_cancel(visit: Visit) -> Question:
+    text = "It is interrupted if it runs. The tasks that it has spawned are cancelled too."
+    return Question(f"Cancel the task {visit.params['id']}?", text, "Cancel the task")
+
+
+def _cancel(visit: Visit) -> str:
+    task_id = rq_jobs.task_id_of(visit.client, visit.params["id"], cancel=True)
+    done = visit.client.tasks.cancel(task_id, reason=f"cancelled by {visit.user}")
+    if done.requested:
+        return f"Asked the worker {done.worker} to stop the task."
+    return "Cancelled the task." if done.state == "cancelled" else f"The task has {done.state}."
+
+
+def _retry(visit: Visit) -> str:
+    task_id = rq_jobs.task_id_of(visit.client, visit.params["id"], cancel=False)
+    return f"The task is {visit.client.tasks.retry(task_id).state} again."
+
+
+def _ask_cancel_many(visit: Visit) -> Question:
+    filters = until_now(read_filters(visit.params, "state"))
+    found = visit.client.tasks.count(**filters)
+    amount = ("" if found.exact else "at least ") + pluralize(found.count, "task")
+    text = "All tasks that match the filters are cancelled, also those on other pages."
+    return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
+
+
+def _cancel_many(visit: Visit) -> str:
+    filters = read_filters(visit.params, "state")
+    done = visit.client.tasks.cancel_many(**filters, reason=f"cancelled by {visit.user}")
+    return f"Cancelled {pluralize(done, 'task')}."
+
+
+PAGES: Final = (
+    Page("/tasks", "Tasks", "tasks.html", _tasks),
+    Page("/tasks/show", "Task", "task.html", _task),
+    Page("/tasks/json", "Task", None, _download),
+    Page("/tasks/output", "Output", None, _output, keep_s=OUTPUT_S),
+)
+ACTIONS: Final = {
+    "cancel-task": Action(_cancel, _ask_cancel),
+    "retry-task": Action(_retry),
+    "cancel-tasks": Action(_cancel_many, _ask_cancel_many),
+}

@@ -1,0 +1,91 @@
+"""The templates, and the filters that format values in them.
+
+Names, errors and logs are written by others. So every text that a template prints is escaped, has
+its control characters spelled out, and is shortened if it is long.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+
+from coordq.base.clock import redis_now_ms
+from coordq.base.durations import format_duration
+from coordq.base.terminal import printable
+from coordq.base.wording import format_decimal, join_names, pluralize
+from coordq.errors import CoordqError
+from coordq.interfaces.cli.views.text_format import format_size, value_text
+from coordq.interfaces.dashboard.page import PAGE_SIZE
+
+TEXT_MAX: Final = 400
+BLOCK_MAX: Final = 20_000
+
+
+def shorten(text: str, limit: int = TEXT_MAX) -> Markup:
+    """Returns text as HTML. If it has more than `limit` characters, its middle is left out."""
+    if len(text) > limit:
+        head, tail = text[: limit * 3 // 4], text[-(limit // 4) :]
+        text = f"{head} … {len(text) - len(head) - len(tail):,} more characters … {tail}"
+    return escape(printable(text, keep="\n\t"))
+
+
+def _finalize(value: object) -> Markup:
+    return value if isinstance(value, Markup) else shorten("" if value is None else str(value))
+
+
+def _block(value: Any, limit: int = BLOCK_MAX) -> Markup:
+    """Text as it is, and other values as indented JSON."""
+    return shorten(value if isinstance(value, str) else value_text(value), limit)
+
+
+def _moment(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def _ago(ms: int | None) -> Markup:
+    """A moment as "5m12s ago" or "in 3s", with the date as its tooltip."""
+    if not ms:
+        return Markup("&ndash;")
+    past_ms = redis_now_ms() - ms
+    length = format_duration(max(1000, round(abs(past_ms), -3)))
+    text = f"in {length}" if past_ms < -1000 else f"{length} ago"  # noqa: PLR2004 - a second
+    return Markup('<span class="time" title="{}">{}</span>').format(_moment(ms), text)
+
+
+def _number(amount: float) -> str:
+    whole, dot, decimals = format_decimal(amount).partition(".")
+    return f"{float(whole):,.0f}{dot}{decimals}"
+
+
+def digest(value: object) -> str:
+    """Returns a short name for any value, which can serve as the `id` of an element."""
+    return "x" + hashlib.sha256(ascii(value).encode()).hexdigest()[:16]
+
+
+TEMPLATES: Final = Environment(
+    loader=PackageLoader("coordq.interfaces.dashboard"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    finalize=_finalize,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    auto_reload=False,
+)
+TEMPLATES.globals["PAGE_SIZE"] = PAGE_SIZE
+TEMPLATES.tests["error"] = lambda value: isinstance(value, CoordqError)
+TEMPLATES.filters |= {
+    "ago": _ago,
+    "block": _block,
+    "digest": digest,
+    "duration": format_duration,
+    "moment": _moment,
+    "names": join_names,
+    "number": _number,
+    "plural": pluralize,
+    "shorten": shorten,
+    "size": format_size,
+}

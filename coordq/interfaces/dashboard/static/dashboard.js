@@ -1,0 +1,151 @@
+// Keeps a page up to date, shows the answers to actions, and follows the output of a task.
+
+const UPDATE_MS = 2000;
+const OUTPUT_MS = 300;
+const OUTPUT_MAX = 100_000; // characters that are shown of each step
+
+const content = document.getElementById("content");
+const connection = document.getElementById("connection");
+const feedback = document.getElementById("feedback");
+const live = document.getElementById("live");
+
+const NOTICES = {
+  unreachable: "Redis is not reachable. This page shows what it last knew, and keeps trying.",
+  slow: "Redis has not answered yet. This page shows what it last knew, and keeps trying.",
+  server: "The dashboard's server is not reachable. This page keeps trying.",
+  refused: "You are no longer logged in. Reload this page.",
+};
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const isWatched = () => !document.hidden && live.ariaPressed === "true";
+
+// -- updates --------------------------------------------------------------------------------------
+
+let updates = 0;
+
+function notice(kind) {
+  const text = NOTICES[kind] ?? "";
+  if (connection.textContent !== text) connection.textContent = text; // a screen reader says it once
+}
+
+async function update() {
+  const number = ++updates;
+  let response, text;
+  try {
+    const headers = { "X-Coordq-Version": content.dataset.version || "none" };
+    const signal = AbortSignal.timeout(20_000);
+    response = await fetch(location.href, { headers, signal, redirect: "manual" });
+    text = await response.text();
+  } catch {
+    return notice("server");
+  }
+  if (number !== updates) return; // a later update has overtaken this one
+  if (!response.ok) return notice(response.status >= 500 ? "server" : "refused");
+  notice(response.headers.get("X-Coordq-Redis"));
+  const version = response.headers.get("X-Coordq-Version");
+  if (!version) return;
+  content.dataset.version = version;
+  const hadFocus = content.contains(document.activeElement);
+  await htmx.swap({ sourceElement: content, target: content, text, swap: "innerMorph" });
+  if (hadFocus && document.activeElement === document.body) content.focus({ preventScroll: true });
+}
+
+async function keepUpdating() {
+  if (!content.dataset.version) await update();
+  for (;;) {
+    await sleep(UPDATE_MS);
+    if (isWatched()) await update();
+  }
+}
+
+document.addEventListener("visibilitychange", () => isWatched() && update());
+live.addEventListener("click", () => {
+  live.ariaPressed = String(live.ariaPressed !== "true");
+  if (isWatched()) update();
+});
+
+// -- actions --------------------------------------------------------------------------------------
+
+let pressed = null;
+
+document.addEventListener("submit", (event) => {
+  if (content.contains(event.target)) pressed = event.submitter;
+}, true);
+
+new MutationObserver(() => {
+  const dialog = feedback.querySelector("dialog");
+  if (dialog) return dialog.showModal();
+  const toast = feedback.querySelector(".toast");
+  if (!toast) return;
+  if (document.activeElement === document.body) pressed?.focus({ preventScroll: true });
+  if (toast.matches(".good")) setTimeout(() => toast.remove(), 10_000);
+  update();
+}).observe(feedback, { childList: true });
+
+feedback.addEventListener("click", (event) => {
+  if (event.target.matches("[data-dismiss]")) feedback.replaceChildren();
+});
+
+// A proxy's error page is not ours to show, and an action without an answer may have been done.
+function failed(event) {
+  event.preventDefault();
+  const toast = Object.assign(document.createElement("p"), { className: "toast bad" });
+  toast.textContent = "The server has not confirmed this action. Check whether it was done.";
+  feedback.replaceChildren(toast);
+}
+
+document.addEventListener("htmx:error", failed);
+document.addEventListener("htmx:before:response", (event) => {
+  if (![200, 403].includes(event.detail.ctx.response.status)) failed(event);
+});
+
+// -- the output of a task -------------------------------------------------------------------------
+
+// Control characters and those that turn the direction of text are spelled out.
+const printable = (text) =>
+  text.replace(/[^\P{Cc}\n\t]|[\u202a-\u202e\u2066-\u2069]/gu, (one) =>
+    `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+function showOutput(pre, steps, error) {
+  const isAtEnd = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 20;
+  pre.replaceChildren();
+  for (const [step, chunks] of [...steps, ["", [error ?? ""]]]) {
+    const text = chunks.join("");
+    if (!text) continue;
+    const label = Object.assign(document.createElement("b"), { textContent: printable(step) });
+    const left = text.length - OUTPUT_MAX;
+    const cut = left > 0 ? `… ${left.toLocaleString("en")} earlier characters …\n` : "";
+    pre.append(label, cut + printable(text.slice(-OUTPUT_MAX)));
+  }
+  if (isAtEnd) pre.scrollTop = pre.scrollHeight;
+}
+
+async function followOutput() {
+  const steps = new Map();
+  let cursor = "", readVersion = null;
+  for (; ; await sleep(OUTPUT_MS)) {
+    const card = document.getElementById("output");
+    if (!card || !isWatched()) continue;
+    const { url, state, taskVersion } = card.dataset;
+    if (readVersion === taskVersion) continue;
+    const page = await fetch(`${url}&after=${cursor}`).then((one) => one.json()).catch(() => null);
+    if (!page) {
+      await sleep(UPDATE_MS);
+      continue;
+    }
+    for (const [step, index, text] of page.items ?? []) {
+      if (!steps.has(step)) steps.set(step, []);
+      if (text === null) steps.get(step).splice(index);
+      else steps.get(step)[index] = text;
+    }
+    if (page.error || page.items.length) showOutput(card.querySelector("pre"), steps, page.error);
+    // A task that does not run emits nothing until it changes.
+    const isIdle = page.error || page.has_ended || (state !== "running" && !page.items.length);
+    if (isIdle) readVersion = taskVersion;
+    cursor = page.cursor ?? cursor;
+  }
+}
+
+document.querySelector('.side [aria-current]')?.scrollIntoView({ block: "nearest", inline: "center" });
+keepUpdating();
+if (location.pathname.endsWith("/tasks/show")) followOutput();
