@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs one of the programs in scripts/chaos and scripts/benchmarks: scripts/run.py soak --help."""
+"""Runs one of the programs in the folders beside it: scripts/run.py soak --help."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ PROGRAMS: Final = {
     "drill": "chaos.drills.drill",
     "failover": "chaos.drills.failover",
     "partition": "chaos.drills.partition",
+    "screenshots": "dashboard.screenshots",
     "swarm": "benchmarks.swarm",
     "compare-rq": "benchmarks.comparisons.compare_rq",
     "evaluate-routes": "benchmarks.routes.evaluate_routes",

@@ -1,4 +1,4 @@
-"""Serves an ASGI application, and decides who may call it. The MCP and A2A servers share this."""
+"""Serves an ASGI application, and decides who may call it. MCP, A2A and the dashboard use it."""
 
 from __future__ import annotations
 

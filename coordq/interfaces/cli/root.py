@@ -49,6 +49,7 @@ SECTIONS: Final[Sections] = {
             "work.tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
         ),
         "stats": CommandSpec("work.workers", "Show totals of tasks and workers, and rates."),
+        "dashboard": CommandSpec("work.dashboard", "Serve the web dashboard."),
         "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),
     },
     "The fleet": {

@@ -153,7 +153,7 @@ def _load(page: Page, visit: Visit) -> _Content:
     try:
         context, status = page.load(visit), 200
         text = _render(page.template, visit=visit, **context) if page.template else None
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - it is logged and shown
         status = next((code for kind, code in _STATUS.items() if isinstance(error, kind)), 500)
         is_ours = isinstance(error, CoordqError)
         if not is_ours:

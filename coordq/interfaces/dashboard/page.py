@@ -26,7 +26,7 @@ Context = dict[str, Any]
 """The variables of a template."""
 
 
-class Params(dict[str, str]):  # noqa: FURB189 - `__missing__` is the purpose
+class Params(dict[str, str]):
     """The parameters of a request, from its query or form. A missing one is ""."""
 
     def __missing__(self, name: str) -> str:

@@ -18,7 +18,6 @@ from rich.live import Live
 from rich.text import Text
 
 from coordq.base.clock import monotonic
-from coordq.interfaces.cli.rq.jobs import name_jobs, stats_with_jobs
 from coordq.interfaces.cli.views.console import EscapingConsole, styled
 from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.cli.views.table import on_terminal, print_table, table
@@ -29,6 +28,7 @@ from coordq.interfaces.cli.views.tasks import (
     worker_columns,
 )
 from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.rq_jobs import name_jobs, stats_with_jobs
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -47,7 +47,7 @@ def state_cell(state: str) -> Cell:
 
 def _task_note(task: Task) -> str:
     """The note of a task; for one of RQ's jobs, after its description."""
-    from coordq.interfaces.cli.rq.jobs import is_job
+    from coordq.interfaces.rq_jobs import is_job
 
     text = note(task.error, None if task.state.ended else task.worker)
     if not is_job(task):

@@ -33,7 +33,7 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
         watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
         return
 
-    from coordq.interfaces.cli.rq.jobs import stats_with_jobs
+    from coordq.interfaces.rq_jobs import stats_with_jobs
 
     stats = stats_with_jobs(cli.client)
     fleet = cli.client.fleet.status()

@@ -6,8 +6,14 @@ from functools import partial
 from typing import Any, Final
 
 from coordq.base.wording import pluralize
-from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Question, Visit
-from coordq.interfaces.dashboard.pages.filters import fixed_times, read_filters, until_now
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import (
+    fixed_times,
+    listed,
+    paging,
+    read_filters,
+    until_now,
+)
 from coordq.interfaces.rq_jobs import name_jobs
 
 
@@ -26,9 +32,8 @@ def _find(visit: Visit) -> Context:
     found = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
     if "group" not in filters:
         return found
-    page = letters.list(**filters, limit=PAGE_SIZE, cursor=visit.params["cursor"] or None)
-    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
-    return found | {"tasks": name_jobs(visit.client, page), "next": following}
+    page = letters.list(**filters, **paging(visit))
+    return found | listed(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
 
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.durations import parse_duration
-from coordq.errors import InvalidInput
-from coordq.interfaces.dashboard.page import Params
+from coordq.errors import InvalidOption
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Context, Params, Visit
+from coordq.work.tasks.listing.model import TaskPage
+
+SCANNED_MAX: Final = 10_000
+"""How many tasks one page looks at before it offers to search further."""
 
 
 def read_filters(params: Params, *more: str) -> dict[str, Any]:
@@ -16,6 +21,18 @@ def read_filters(params: Params, *more: str) -> dict[str, Any]:
     names = ("queue", "name", "tenant", "since", "until", *more)
     given = {name: text for name in names if (text := params[name].strip())}
     return given | {name: _moment(given[name]) for name in ("since", "until") if name in given}
+
+
+def paging(visit: Visit) -> dict[str, Any]:
+    """Returns the arguments of `list` that select the page of a request."""
+    cursor = visit.params["cursor"] or None
+    return {"limit": PAGE_SIZE, "cursor": cursor, "max_scanned": SCANNED_MAX}
+
+
+def listed(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
+    """Returns a page of tasks as the macro `cursor_pager` takes it."""
+    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
+    return {"tasks": page, "scanned": page.scanned, "next": following}
 
 
 def fixed_times(filters: dict[str, Any]) -> dict[str, str]:
@@ -34,11 +51,10 @@ def _now() -> datetime:
 
 def _moment(text: str) -> datetime:
     """Reads a date, which is in UTC unless it says otherwise, or how long ago something was."""
-    try:
-        if "-" not in text:
-            return _now() - timedelta(seconds=parse_duration(text))
+    with suppress(ValueError, OverflowError):
+        if (age_s := parse_duration(text)) is not None:
+            return _now() - timedelta(seconds=age_s)
         moment = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
-        message = f"{text!r:.80} is not a time. Give an age such as 15m, or 2026-01-31T12:00."
-        raise InvalidInput(message, code="invalid-time") from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+        return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    message = f"{text!r:.80} is not a time. Give an age such as 15m, or 2026-01-31T12:00."
+    raise InvalidOption(message, code="invalid-time")

@@ -10,7 +10,7 @@ from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 from coordq.interfaces.rq_jobs import stats_with_jobs
 
 if TYPE_CHECKING:
-    from coordq.work.tasks.queues.calls import MinuteCounts
+    from coordq.work.tasks.queues.history import MinuteCounts
 
 SLOW_MS: Final = 30_000
 """A queue needs attention when a task has been ready for so long."""

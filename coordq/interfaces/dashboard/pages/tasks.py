@@ -9,8 +9,14 @@ from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces import rq_jobs
 from coordq.interfaces.cli.views.text_format import json_text
-from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Question, Visit
-from coordq.interfaces.dashboard.pages.filters import fixed_times, read_filters, until_now
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import (
+    fixed_times,
+    listed,
+    paging,
+    read_filters,
+    until_now,
+)
 from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:
@@ -26,10 +32,8 @@ def _tasks(visit: Visit) -> Context:
 
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
-    cursor = visit.params["cursor"] or None
-    page = rq_jobs.list_tasks(visit.client, **filters, limit=PAGE_SIZE, cursor=cursor)
-    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
-    return {"tasks": page, "next": following, "is_filtered": bool(filters)}
+    page = rq_jobs.list_tasks(visit.client, **filters, **paging(visit))
+    return listed(visit, page, filters) | {"is_filtered": bool(filters)}
 
 
 def _task(visit: Visit) -> Context:
@@ -88,22 +92,30 @@ def _output(visit: Visit) -> Context:
     return {"items": items, "cursor": cursor, "has_ended": has_ended}
 
 
+def _task_id(visit: Visit, *, cancel: bool) -> str:
+    """The task to cancel or retry: for one of RQ's jobs, the task that runs it."""
+    try:
+        return visit.client.tasks.get(visit.params["id"], load_blobs=False).id
+    except TaskNotFound as error:
+        return rq_jobs.find_task_of_job(visit.client, visit.params["id"], error, cancel=cancel)
+
+
 def _ask_cancel(visit: Visit) -> Question:
     text = "It is interrupted if it runs. The tasks that it has spawned are cancelled too."
     return Question(f"Cancel the task {visit.params['id']}?", text, "Cancel the task")
 
 
 def _cancel(visit: Visit) -> str:
-    task_id = rq_jobs.task_id_of(visit.client, visit.params["id"], cancel=True)
-    done = visit.client.tasks.cancel(task_id, reason=f"cancelled by {visit.user}")
+    done = visit.client.tasks.cancel(
+        _task_id(visit, cancel=True), reason=f"cancelled by {visit.user}"
+    )
     if done.requested:
         return f"Asked the worker {done.worker} to stop the task."
     return "Cancelled the task." if done.state == "cancelled" else f"The task has {done.state}."
 
 
 def _retry(visit: Visit) -> str:
-    task_id = rq_jobs.task_id_of(visit.client, visit.params["id"], cancel=False)
-    return f"The task is {visit.client.tasks.retry(task_id).state} again."
+    return f"The task is {visit.client.tasks.retry(_task_id(visit, cancel=False)).state} again."
 
 
 def _ask_cancel_many(visit: Visit) -> Question:

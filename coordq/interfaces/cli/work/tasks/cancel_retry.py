@@ -40,7 +40,7 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
             with pointing_to_flow(client, task_id, "cancel"):
                 result = client.tasks.cancel(task_id, reason=reason)
         except TaskNotFound as error:
-            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+            from coordq.interfaces.rq_jobs import find_task_of_job
 
             running = find_task_of_job(client, task_id, error, cancel=True)
             result = client.tasks.cancel(running, reason=reason)
@@ -69,7 +69,7 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | N
         try:
             state: str = client.tasks.retry(task_id, budget=budget).state.value
         except TaskNotFound as error:
-            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+            from coordq.interfaces.rq_jobs import find_task_of_job
 
             if budget is not None:
                 raise

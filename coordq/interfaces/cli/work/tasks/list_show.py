@@ -89,7 +89,7 @@ def find_tasks(
 ) -> list[Task]:
     """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
     from coordq.base.clock import redis_now_ms
-    from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
+    from coordq.interfaces.rq_jobs import KNOWS_RQ
 
     engine, most = client.engine, limit if older_than is None else READ_MAX
     latest_ms = math.inf if older_than is None else redis_now_ms() - older_than * 1000
@@ -114,7 +114,8 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
     ID may also be that of one of RQ's jobs.
     """
-    from coordq.interfaces.cli.rq.jobs import find_rq_job, is_job, show_job
+    from coordq.interfaces.cli.rq.jobs import show_job
+    from coordq.interfaces.rq_jobs import find_rq_job, is_job
 
     try:
         with pointing_to_flow(cli.client, task_id, "show"):

@@ -1,0 +1,57 @@
+"""`coordq dashboard`."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from typing import Any, Final
+
+import click
+
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.consensus_option import consensus_option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.http_options import access_rules, http_options
+from coordq.interfaces.cli.shared_options import user_name
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq dashboard
+  coordq dashboard --host 0.0.0.0 --allow-host queue.example.com --token-file tokens.txt
+"""
+
+
+@click.command("dashboard", cls=CLICommand, epilog=_EXAMPLES)
+@option("--read-only", "Hide and refuse all actions.", is_flag=True)
+@http_options(8075)
+@consensus_option
+def dashboard_command(
+    cli: GlobalOptions, *, read_only: bool, host: str, port: int, **access: Any
+) -> None:
+    """Serve the web dashboard.
+
+    Open the link that it prints. If you give tokens of your own, it prints none of them, and the
+    page asks for one. Each action is logged with its user. It needs `pip install 'coordq[web]'`.
+    """
+    from coordq.interfaces.dashboard import Caller, create_app  # says if the extra is missing
+    from coordq.interfaces.dashboard.access import TokenLogin
+    from coordq.interfaces.http_server import listen, serve
+    from coordq.work.process import logs
+    from coordq.work.process.main_process import run_main
+
+    rules = access_rules(**access)
+    listener, url = listen(host, port, rules)
+    token = "" if rules.tokens else secrets.token_urlsafe(24)
+    tokens = rules.tokens or {token: Caller(user_name(), can_write=True)}
+    link = f"{url}/?token={token}" if token else f"{url}/"
+
+    async def main() -> int:
+        without_tokens = replace(rules, tokens={})  # the login checks them
+        await serve(app, listener, without_tokens, lambda: cli.print({"url": link}, link))
+        return 0
+
+    logs.configure("", form="text", level="info", everything=False, role="dashboard")
+    with listener:
+        login = TokenLogin(tokens, listener.getsockname()[1])
+        app = login.wrap(create_app(cli.client, authorize=login.authorize, read_only=read_only))
+        run_main(main())

@@ -1,0 +1,63 @@
+"""Shows RQ's jobs among the tasks, for the command line and the dashboard.
+
+Without the folder `integrations` there are none, and both know only tasks.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import features
+from coordq.errors import TaskNotFound
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.integrations.rq.model import RQJob
+    from coordq.work.tasks.listing.model import TaskPage
+    from coordq.work.tasks.model import Task
+    from coordq.work.tasks.queues.calls import NamespaceStats
+
+KNOWS_RQ: Final = features.is_installed("rq")
+if KNOWS_RQ:
+    from coordq.integrations.rq.model import job_id_of
+    from coordq.integrations.rq.views._sync import explain, jobs, listing
+
+
+def is_job(task: Task) -> bool:
+    """Whether a task runs one of RQ's jobs."""
+    return KNOWS_RQ and bool(job_id_of(task))
+
+
+def stats_with_jobs(client: Client) -> NamespaceStats:
+    """`client.stats()`, in which the queues also count the jobs that wait in RQ's queues."""
+    stats = client.stats()
+    return listing.add_backlog(client.engine, stats) if KNOWS_RQ else stats
+
+
+def list_tasks(client: Client, **options: Any) -> TaskPage:
+    """`client.tasks.list`, with RQ's jobs under their own ids and the names of their functions."""
+    if KNOWS_RQ:
+        return listing.list_with_jobs(client.engine, **options)
+    return client.tasks.list(**options)
+
+
+def name_jobs(client: Client, tasks: list[Task]) -> list[Task]:
+    """The tasks, with those of RQ's jobs under the id and the name of the job."""
+    if not KNOWS_RQ or client.engine.address.kind == "cluster":
+        return tasks
+    return listing.name_jobs(client.engine, tasks)
+
+
+def find_rq_job(client: Client, given: str, error: TaskNotFound) -> RQJob:
+    """The job with an id that no task has. Raises TaskNotFound: without RQ, `error`."""
+    engine = client.engine
+    if "flow" in error.facts or not KNOWS_RQ or not jobs.has_rq(engine):
+        raise error
+    return jobs.find_job(engine, given)
+
+
+def find_task_of_job(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
+    """The task to cancel, or else to retry, for an id that no task has. Raises also Conflict."""
+    job = find_rq_job(client, given, error)
+    choose = explain.task_to_cancel if cancel else explain.task_to_retry
+    return choose(client.engine, job)

@@ -1,0 +1,1 @@
+"""Sample data for the dashboard, and the program that takes its screenshots."""

@@ -1,0 +1,82 @@
+"""Takes the pictures of the dashboard for the documentation, in Chromium and with sample data."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Final, Literal
+
+from playwright.sync_api import ViewportSize, sync_playwright
+
+import coordq
+from dashboard import sample
+
+IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
+DESKTOP: Final[ViewportSize] = {"width": 1280, "height": 800}
+PHONE: Final[ViewportSize] = {"width": 390, "height": 844}
+IN_THE_DOCS: Final = ("overview", "task", "dead-letters", "approvals", "flow")
+Look = tuple[str, ViewportSize, Literal["light", "dark"]]
+LOOKS: Final[tuple[Look, ...]] = (
+    ("", DESKTOP, "light"),
+    ("-dark", DESKTOP, "dark"),
+    ("-phone", PHONE, "light"),
+)
+
+
+def add_sample(client: coordq.Client) -> dict[str, str]:
+    """Fills the namespace, and returns the addresses of all pages by the name of their picture."""
+    ids = sample.add_tasks(client)
+    sample.add_history(client)
+    group = client.dead_letters.groups()[0].key
+    return {
+        "overview": "/",
+        "queues": "/queues",
+        "tasks": "/tasks",
+        "task": f"/tasks/show?id={ids['write_report']}",
+        "stuck-task": f"/tasks/show?id={ids['resize_image']}",
+        "failed-task": f"/tasks/show?id={client.dead_letters.list(group=group)[0].id}",
+        "approvals": "/approvals",
+        "dead-letters": "/dead-letters",
+        "dead-letter-group": f"/dead-letters?group={group}",
+    }
+
+
+def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) -> None:
+    """Saves a picture of each page."""
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        for suffix, size, scheme in LOOKS if everything else LOOKS[:1]:
+            page = browser.new_page(viewport=size, color_scheme=scheme)
+            page.goto(link)
+            for name, path in pages.items():
+                page.goto(link.partition("/?")[0] + path, wait_until="networkidle")
+                page.locator(".loading").wait_for(state="detached")
+                page.screenshot(path=folder / f"dashboard-{name}{suffix}.png", full_page=everything)
+            page.close()
+
+
+def main() -> int:
+    """Takes the pictures."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--all", type=Path, metavar="FOLDER", help="every page, also dark and small"
+    )
+    parser.add_argument("--serve", action="store_true", help="print a link and wait for Enter")
+    options = parser.parse_args()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        coordq.connect(f"embedded://{folder}", namespace="shop") as client,
+        sample.shop_fleet(client),
+        sample.running(client, "dashboard", "--port", "0") as server,
+    ):
+        assert server.stdout is not None
+        link, pages = server.stdout.readline().strip(), add_sample(client)
+        if options.serve:
+            input(f"{link}\nPress Enter to end.\n")
+        elif options.all:
+            take(link, pages, options.all, everything=True)
+        else:
+            take(link, {name: pages[name] for name in IN_THE_DOCS}, IMAGES, everything=False)
+    return 0
