@@ -29,9 +29,8 @@ def running(client: Client, *words: str) -> Iterator[subprocess.Popen[str]]:
     """A command of coordq for the client's namespace, which ends with the block."""
     target = ["--url", client.engine.address.url, "--namespace", client.namespace]
     command = [sys.executable, "-m", "coordq", *words, *target]
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    ) as process:
+    log = None if words[0] == "dashboard" else subprocess.DEVNULL  # tasks fail on purpose
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True) as process:
         try:
             yield process
         finally:

@@ -51,8 +51,10 @@ def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) ->
             page = browser.new_page(viewport=size, color_scheme=scheme)
             page.goto(link)
             for name, path in pages.items():
-                page.goto(link.partition("/?")[0] + path, wait_until="networkidle")
-                page.locator(".loading").wait_for(state="detached")
+                page.goto(link.partition("/?")[0] + path)
+                page.locator("#content .card").first.wait_for()
+                if name == "task":
+                    page.locator("#output").wait_for()
                 page.screenshot(path=folder / f"dashboard-{name}{suffix}.png", full_page=everything)
             page.close()
 
