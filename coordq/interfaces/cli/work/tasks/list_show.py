@@ -79,13 +79,9 @@ def list_command(cli: GlobalOptions, *, watch: bool, **options: Any) -> None:
     waiting ones, dead letters, and tasks that have ended recently. RQ's jobs have RQ's id, and the
     name of their function.
     """
-    from coordq.interfaces.cli.rq.jobs import KNOWS_RQ
+    from coordq.interfaces.rq_jobs import list_tasks
 
-    find: Callable[..., TaskPage] = cli.client.tasks.list
-    if KNOWS_RQ:
-        from coordq.integrations.rq.views._sync.listing import list_with_jobs
-
-        find = partial(list_with_jobs, cli.client.engine)
+    find = partial(list_tasks, cli.client)
     if watch and not cli.json:
         from coordq.interfaces.cli.views.live import watch_tasks
 
@@ -125,7 +121,8 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
     ID may also be that of one of RQ's jobs.
     """
-    from coordq.interfaces.cli.rq.jobs import find_rq_job, is_job, show_job
+    from coordq.interfaces.cli.rq.jobs import show_job
+    from coordq.interfaces.rq_jobs import find_rq_job, is_job
 
     try:
         with pointing_to_flow(cli.client, task_id, "show"):
