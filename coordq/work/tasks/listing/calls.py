@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import PAGE, Call
 from coordq.errors import UnrecognizedData
-from coordq.work.tasks.listing.model import NEVER_MS, Row, Selection
+from coordq.work.tasks.listing.model import NEVER_MS, ScanRow, Selection
 from coordq.work.tasks.model import Task, read_task, unrecognized_task
 
 
 class Scan(NamedTuple):
     """What one call has found in one index."""
 
-    rows: list[Row]
+    rows: list[ScanRow]
     scanned: int
     position: str
     """Where to go on; "" at the end."""
@@ -29,11 +29,11 @@ def list_tasks(
     """Find up to `want` tasks in the index of `states`, given as letters. errors: read them too."""
     by_error = bool(wanted.error or wanted.group)
 
-    def read_row(text: bytes) -> Row:
+    def read_row(text: bytes) -> ScanRow:
         head, after, stored = text.decode(errors="replace").split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
         error = _read_error(stored, name) if errors or by_error else ("", "")
-        return Row(task_id, int(since_ms), after, shard, name, error)
+        return ScanRow(task_id, int(since_ms), after, shard, name, error)
 
     def read(reply: Any) -> Scan:
         rows = [read_row(text) for text in reply[3:]]

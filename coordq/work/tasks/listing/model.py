@@ -14,7 +14,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Final, NamedTuple, TypedDict, Unpack
 
-from coordq.base.json_fields import JSONFields
+from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_is_text
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidInput
@@ -93,7 +93,7 @@ def select_dead_letters(
     return replace(select(TaskState.FAILED, **filters), error=error, group=group)
 
 
-class Row(NamedTuple):
+class ScanRow(NamedTuple):
     """A task that a scan has found."""
 
     id: str
@@ -154,9 +154,9 @@ def _key_of_pattern(kind: str, message: str) -> str:
     return _digest(f"{kind}\n{_VARIABLE.sub('#', message)}")
 
 
-def group_errors(rows: Iterable[Row]) -> list[ErrorGroup]:
+def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     """Groups rows that have their errors, the largest group first."""
-    members: dict[str, list[Row]] = defaultdict(list)
+    members: dict[str, list[ScanRow]] = defaultdict(list)
     for row in sorted(rows, key=lambda row: -row.since_ms):
         members[group_key(*row.error)].append(row)
     groups = []
@@ -183,7 +183,7 @@ def read_cursor(cursor: object, search: str) -> dict[str, str]:
     """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
     if isinstance(cursor, str) and cursor[:12] == _digest(search + cursor[12:]):
         with suppress(*READ_ERRORS):
-            positions = json.loads(base64.urlsafe_b64decode(cursor[12:] + "=="))
+            positions = read_json(base64.urlsafe_b64decode(cursor[12:] + "=="))
             return {source: str(position) for source, position in positions.items()}
     raise InvalidInput(
         "The cursor is not one of this list. Pass the cursor of the previous page with the same "

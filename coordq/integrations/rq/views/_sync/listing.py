@@ -24,7 +24,7 @@ from coordq.integrations.rq.views._sync import jobs
 from coordq.integrations.rq.views._sync.jobs import try_command
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.calls import Scan
-from coordq.work.tasks.listing.model import Filters, Row, Selection, TaskPage, select
+from coordq.work.tasks.listing.model import Filters, ScanRow, Selection, TaskPage, select
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
@@ -86,10 +86,10 @@ class _AsyncJobSearch(TaskSearch):
                 task = _as_task(job, queue, state)
                 if self._wanted.since_ms <= task.since_ms < self._wanted.until_ms:
                     self._jobs[task.id] = task
-                    rows.append(Row(task.id, task.since_ms, str(after), shard=-1))
+                    rows.append(ScanRow(task.id, task.since_ms, str(after), shard=-1))
         return Scan(rows, len(ids), str(first + amount) if len(ids) == amount else "")
 
-    def _load(self, rows: Sequence[Row]) -> list[Task]:
+    def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
         tasks = super()._load([row for row in rows if row.shard >= 0])
         runs = (one for one in tasks if not (job_id_of(one) and is_continued(one)))
         named = name_jobs(self._engine, runs)

@@ -13,7 +13,7 @@ from coordq.engine.call import PAGE
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.calls import Scan
-from coordq.work.tasks.listing.model import Row, Selection, TaskPage, read_cursor, write_cursor
+from coordq.work.tasks.listing.model import ScanRow, Selection, TaskPage, read_cursor, write_cursor
 from coordq.work.tasks.model import Task, TaskState
 
 UNFINISHED: Final = ("w", "d", "q", "r", "p")
@@ -58,9 +58,9 @@ class TaskSearch:
         after = write_cursor(self.positions, self._description) if self.positions else None
         return TaskPage(tasks, after, self.scanned)
 
-    def rows(self, max_scanned: int | None = None) -> list[Row]:
+    def rows(self, max_scanned: int | None = None) -> list[ScanRow]:
         """Returns the rows of all tasks that match, each once. Raises InvalidOption."""
-        found: dict[str, Row] = {}
+        found: dict[str, ScanRow] = {}
         while self._goes_on(max_scanned):
             found |= {row.id: row for row in self.next_rows()}
         return list(found.values())
@@ -69,7 +69,7 @@ class TaskSearch:
         in_budget = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
         return in_budget and bool(self.positions)
 
-    def next_rows(self, limit: int | None = None) -> list[Row]:
+    def next_rows(self, limit: int | None = None) -> list[ScanRow]:
         """Reads each source once, and moves on by up to `limit` rows.
 
         The shards of a state that has ended are merged by time. All other sources take turns.
@@ -80,10 +80,10 @@ class TaskSearch:
             scan = self._scan(source, position, limit or PAGE)
             self.scanned += scan.scanned
             self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
-            end = Row("", scan.last_ms, scan.position)
+            end = ScanRow("", scan.last_ms, scan.position)
             rows, tie = enumerate([*scan.rows, end]), _SHOWN_ORDER.index(source[0])
             sources.append([(-row.since_ms if by_time else n, tie, source, row) for n, row in rows])
-        taken: list[Row] = []
+        taken: list[ScanRow] = []
         is_full, passed_over = False, set()
         for _, _, source, row in heapq.merge(*sources):
             if source in passed_over or (row.id and is_full):
@@ -109,7 +109,7 @@ class TaskSearch:
         )
         return self._engine.run(call)
 
-    def _load(self, rows: Sequence[Row]) -> list[Task]:
+    def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
         """Reads the tasks of rows, except those that are gone or have left the wanted state."""
         tasks: dict[str, Task | None] = {}
         for shard in {row.shard for row in rows}:
