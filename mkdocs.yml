@@ -93,6 +93,7 @@ nav:
       - production/deploying.md
       - production/upgrading.md
       - production/logging.md
+      - production/dashboard.md
       - production/metrics.md
       - production/tracing.md
       - production/troubleshooting.md

@@ -12,6 +12,7 @@ ANSWER: Final = (
     "Demand for refurbished phones grew in all three markets. Germany leads by volume, while "
     "Spain has the highest margin. Returns are the main cost, and most of them name the battery."
 )
+MARKETS: Final = ("Germany", "Spain")
 
 backend = coordq.Agent("backend")
 analyst = coordq.Agent("analyst")
@@ -50,6 +51,7 @@ async def _call_model(ctx: Context, seconds: float, tokens: int, answer: str = "
         await ctx.emit(word + " ")
     await asyncio.sleep(seconds)
     ctx.spend(tokens)
+    ctx.log(f"the model used {tokens:,} tokens")
     return answer or "done"
 
 
@@ -62,13 +64,15 @@ async def check_facts(ctx: Context, market: str) -> str:
 @analyst.task
 async def write_report(ctx: Context, topic: str) -> str:
     """Researches in steps, and publishes when a person has approved the draft."""
-    ctx.log(f"researching {topic}")
     await ctx.step("plan", _call_model, ctx, 0.12, 850)
-    for seconds, tokens in ((0.3, 2_400), (0.2, 1_900)):
-        await ctx.step("search", _call_model, ctx, seconds, tokens)
-    draft = await ctx.step("draft", _call_model, ctx, 0.6, 11_200, ANSWER)
-    for market in ("Germany", "Spain"):
-        await ctx.wait_for(await ctx.spawn("check_facts", {"market": market}, key=market))
+    await asyncio.gather(
+        ctx.step("search news", _call_model, ctx, 0.5, 2_400),
+        ctx.step("search sales", _call_model, ctx, 0.3, 1_900),
+    )
+    draft = await ctx.step("draft", _call_model, ctx, 0.9, 11_200, ANSWER)
+    checks = [await ctx.spawn("check_facts", {"market": one}, key=one) for one in MARKETS]
+    for check in checks:
+        await ctx.wait_for(check)
     proposal = {"title": topic, "channel": "#market-research", "text": draft}
     await ctx.wait_approval("publish", proposal=proposal, timeout=86_400)
     return draft

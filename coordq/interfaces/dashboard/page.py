@@ -111,6 +111,7 @@ class Question:
     button: str
     params: Mapping[str, str] | None = None
     """Replace those of the request, so that the action applies to what was counted."""
+    is_destructive: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
-from coordq.interfaces.cli.views.text_format import format_size, value_text
+from coordq.interfaces.cli.views.text_format import format_size, json_text, value_text
 from coordq.interfaces.dashboard.page import PAGE_SIZE
 
 TEXT_MAX: Final = 400
@@ -82,6 +82,7 @@ TEMPLATES.filters |= {
     "block": _block,
     "digest": digest,
     "duration": format_duration,
+    "json": json_text,
     "moment": _moment,
     "names": join_names,
     "number": _number,

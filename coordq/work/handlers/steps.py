@@ -218,7 +218,7 @@ class Steps:
             if body is not None:
                 took_ms = round((clock.monotonic() - step.began) * 1000, 3)
                 facts = self._claim.attempt, took_ms, step.cost, step.check
-                stored = StoredStep(step.name, step.occurrence, *facts, body)
+                stored = StoredStep(step.name, step.occurrence, *facts, body, clock.redis_now_ms())
                 copy = partial(stored._replace, duration_ms=0, cost=0)
                 for one in stored, *(copy(occurrence=n, check=c) for n, c in step.copies.items()):
                     await self._backend.store_step(self._claim, one)

@@ -119,6 +119,7 @@ def test_a_step_runs_once_and_has_the_same_typed_result_in_each_run(client: Clie
     assert facts == [("write", 1, 1, 0), ("write", 2, 1, 0), ("priced", 1, 2, 30)]
     assert steps[0].result == {"text": "a 1", "due": "2030-01-02"}
     assert all(step.duration_ms > 0 for step in steps)
+    assert 0 < steps[0].ended_ms <= steps[1].ended_ms <= steps[2].ended_ms
 
 
 def create() -> Draft | threading.Thread:

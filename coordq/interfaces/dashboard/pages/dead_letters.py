@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from coordq.base.wording import pluralize
+from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
     fixed_times,
@@ -38,8 +38,12 @@ def _find(visit: Visit) -> Context:
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:
     filters = until_now(_filters(visit))
-    amount = pluralize(visit.client.dead_letters.count(**filters), "dead letter")
-    return Question(f"{verb} {amount}?", text, f"{verb} {amount}", fixed_times(filters))
+    groups = visit.client.dead_letters.groups(**filters)
+    amount = pluralize(sum(group.count for group in groups), "dead letter")
+    errors = join_names(list(dict.fromkeys(group.type for group in groups)))
+    text = f"They failed with {errors}. {text}" if groups else "None of them is left."
+    label = f"{verb} {amount}"
+    return Question(f"{label}?", text, label, fixed_times(filters), verb == "Delete")
 
 
 def _requeue(visit: Visit) -> str:
@@ -57,7 +61,7 @@ def _delete(visit: Visit) -> str:
 PAGES: Final = (Page("/dead-letters", "Dead letters", "dead_letters.html", _dead_letters),)
 ACTIONS: Final = {
     "requeue-dead-letters": Action(
-        _requeue, partial(_ask, "Requeue", "They run again, each with all of its attempts.")
+        _requeue, partial(_ask, "Requeue", "Each runs again, with all of its attempts.")
     ),
     "delete-dead-letters": Action(_delete, partial(_ask, "Delete", "This cannot be undone.")),
 }

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING, Final
 
+from coordq.base.clock import redis_now_ms
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces import rq_jobs
@@ -20,10 +23,23 @@ from coordq.interfaces.dashboard.pages.filters import (
 from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:
+    from coordq.work.tasks.calls.steps import StepRecord
     from coordq.work.tasks.model import Task
 
 OUTPUT_S: Final = 0.3
 """For how long one request collects output."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Span:
+    """A row of a task's timeline: a step, or a spawned task."""
+
+    key: str
+    start_ms: float = 0
+    duration_ms: float = 0
+    cost: float = 0
+    step: StepRecord | None = None
+    task: Task | None = None
 
 
 def _tasks(visit: Visit) -> Context:
@@ -47,30 +63,49 @@ def _task(visit: Visit) -> Context:
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
     is_waiting = not task.state.ended and task.state != "running"
-    steps = client.tasks.steps(task.id, load_blobs=False)
-    children = visit.slice(list(client.tasks.children(task.id).items()), "children")
     return {
         "task": task,
         "why": client.tasks.why(task.id) if is_waiting or rq_jobs.is_job(task) else "",
         "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
         "budgets": client.tasks.budgets(task.id),
         "log": client.tasks.logs(task.id),
-        "all_steps": steps,
-        "steps": visit.slice(steps, "steps"),
-        "children": children,
-        "spawned": [_child(visit, key, child_id) for key, child_id in children.rows],
-    }
+    } | _timeline(visit, task)
 
 
-def _child(visit: Visit, key: str, task_id: str) -> Context:
-    """Reads a spawned task, which may have expired, and what its own steps have cost."""
-    child: Task | None = None
-    cost = 0.0
-    with suppress(TaskNotFound):
+def _timeline(visit: Visit, task: Task) -> Context:
+    """Reads all steps and a page of the spawned tasks, in the order in which they began."""
+    tasks = visit.client.tasks
+    rows = [
+        _Span(
+            step.key + (f" #{step.occurrence}" if step.occurrence > 1 else ""),
+            (step.ended_ms or task.created_ms) - step.duration_ms,
+            step.duration_ms,
+            step.cost,
+            step=step,
+        )
+        for step in tasks.steps(task.id, load_blobs=False)
+    ]
+    children = visit.slice(list(tasks.children(task.id).items()), "children")
+    rows += [_child(visit, key, child_id) for key, child_id in children.rows]
+    rows.sort(key=lambda row: row.start_ms or inf)
+    return {"spans": rows, "timeline": visit.slice(rows, "steps"), "children": children}
+
+
+def _child(visit: Visit, key: str, task_id: str) -> _Span:
+    """Reads a spawned task, which may have expired. Its cost is that of its own steps."""
+    try:
         child = visit.client.tasks.get(task_id, load_blobs=False)
-        cost = sum(step.cost for step in visit.client.tasks.steps(task_id, load_blobs=False))
-    took_ms = child.since_ms - child.created_ms if child and child.state.ended else 0
-    return {"key": key, "id": task_id, "task": child, "cost": cost, "duration_ms": took_ms}
+        steps = visit.client.tasks.steps(task_id, load_blobs=False)
+    except TaskNotFound:
+        return _Span(key)
+    starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
+    starts += [child.fence / 1000] if child.fence else []  # a fence is the time of a claim
+    start_ms, end_ms = (
+        min(starts, default=0),
+        child.since_ms if child.state.ended else redis_now_ms(),
+    )
+    took_ms = max(0, end_ms - start_ms) if starts else 0
+    return _Span(key, start_ms, took_ms, sum(step.cost for step in steps), task=child)
 
 
 def _download(visit: Visit) -> Context:

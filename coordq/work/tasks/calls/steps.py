@@ -33,10 +33,12 @@ class StepRecord(JSONFields):
     """What it reported with `ctx.spend`."""
     result: Any
     """What its function returned, as plain JSON."""
+    ended_ms: int = 0
+    """When it ended, in milliseconds since 1970 by Redis's clock; 0 if that was not recorded."""
 
 
 class StoredStep(NamedTuple):
-    """A step as Redis holds it: a line with a JSON list of the first fields, then the result."""
+    """A step as Redis holds it: a line with a JSON list of the other fields, then the result."""
 
     key: str
     occurrence: int
@@ -46,6 +48,7 @@ class StoredStep(NamedTuple):
     check: str
     """A digest that the arguments of a later run must have; "" for any."""
     body: bytes
+    ended_ms: int = 0
 
     @property
     def id(self) -> str:
@@ -54,7 +57,7 @@ class StoredStep(NamedTuple):
 
     def record(self, body: bytes) -> StepRecord:
         """What users see of it. body: its result as JSON."""
-        return StepRecord(*self[:5], read_value(body))
+        return StepRecord(*self[:5], read_value(body), self.ended_ms)
 
 
 def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> Call[bool]:
@@ -71,7 +74,7 @@ def store_step(claim_key: str, step: StoredStep, total: float | None = None) -> 
             )
         return bool(reply)
 
-    text = json.dumps(step[:-1]).encode() + b"\n" + step.body
+    text = json.dumps([*step[:6], step.ended_ms]).encode() + b"\n" + step.body
     args = claim_key, json.dumps(step.id), text, STEPS_MAX, "" if total is None else total
     return Call("tasks/store_step", shard_of(claim_key), args, read)
 
@@ -87,7 +90,7 @@ def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
             raise task_not_found(task_id)
         try:
             lines = [text.split(b"\n", 1) for text in reply[1:]]
-            steps = [StoredStep._make([*read_json(facts), body]) for facts, body in lines]
+            steps = [_read_step(read_json(facts), body) for facts, body in lines]
         except (*READ_ERRORS, AttributeError) as error:
             raise UnrecognizedData(
                 f"The steps of task {task_id} were not written by coordq.", id=task_id
@@ -95,3 +98,8 @@ def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
         return steps, reply[0] == 1
 
     return Call("tasks/get_steps", shard_of(task_id), (task_id, skip), read)
+
+
+def _read_step(facts: list[Any], body: bytes) -> StoredStep:
+    """An older version has stored no time, and a newer one may store more."""
+    return StoredStep._make([*facts[:6], body, *(facts[6:7] or [0])])
