@@ -25,6 +25,7 @@ from coordq.interfaces.cli.root import SECTIONS, cli
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 DOCS: Final = ROOT / "docs"
+IMAGES: Final = DOCS / "images"
 STAGE: Final = ROOT / "build" / "docs"
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 LANGUAGES: Final = {".py": "python", ".lua": "lua", ".yaml": "yaml"}
@@ -62,6 +63,8 @@ def written_pages() -> dict[Path, str]:
 
     def relink(source: Path, link: str) -> str:
         target = (source.parent / link).resolve()
+        if target.is_relative_to(IMAGES):
+            return os.path.relpath(target.relative_to(DOCS), page_of(source).parent)
         ahead.append(target / "README.md" if target.is_dir() else target)
         return os.path.relpath(page_of(ahead[-1]), page_of(source).parent)
 
@@ -203,6 +206,7 @@ def all_pages() -> dict[Path, str]:
 def main() -> None:
     """Replaces what an earlier run wrote."""
     shutil.rmtree(STAGE, ignore_errors=True)
+    shutil.copytree(IMAGES, STAGE / IMAGES.name)
     for page, text in all_pages().items():
         (STAGE / page).parent.mkdir(parents=True, exist_ok=True)
         (STAGE / page).write_text(text)
