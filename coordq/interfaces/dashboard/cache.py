@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Entry:
+class _SharedRead:
     future: Future[Any] = field(default_factory=Future)
     expires_at: float = inf
 
@@ -24,7 +24,7 @@ class ReadCache:
     """Runs a read once for all who ask while it runs, and keeps its outcome for a short time."""
 
     def __init__(self) -> None:
-        self._entries: dict[Hashable, _Entry] = {}
+        self._entries: dict[Hashable, _SharedRead] = {}
         self._lock = Lock()
 
     def get(
@@ -40,7 +40,7 @@ class ReadCache:
             self._entries = {at: one for at, one in self._entries.items() if one.expires_at > now}
             if key in self._entries:
                 return self._entries[key].future
-            entry = self._entries[key] = _Entry()
+            entry = self._entries[key] = _SharedRead()
 
         def fill() -> None:
             began = monotonic()
