@@ -307,14 +307,19 @@ def test_each_rule_finds_its_violations(build: BuildHistory, rule: str) -> None:
 # -- failovers -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("reason", "is_stuck"), [("poison", False), ("error", True)])
-def test_an_order_may_wait_for_an_approver_that_was_given_up(
-    reason: str, *, is_stuck: bool
+@pytest.mark.parametrize(
+    ("reason", "was_end_lost", "is_stuck"),
+    [("poison", False, False), ("error", True, False), ("error", False, True)],
+)
+def test_an_order_may_wait_for_an_approver_that_has_ended(
+    reason: str, *, was_end_lost: bool, is_stuck: bool
 ) -> None:
-    """After three crashes the approver is a dead letter, as guaranteed, and nobody answers."""
+    """Nobody answers if the approver crashed three times, or saw an end that a failover lost."""
     builder, approver = HistoryBuilder(), A[:-1] + "v"
-    for version, kind in enumerate(("ready", "running", "suspended"), 1):
+    for version, kind in enumerate(("ready", "running", "suspended", "succeeded"), 1):
         builder.event(A, kind, version, 10, name="order")
+    end = builder.history.events[0].pop()
+    builder.history.rolled_back_events[0] = [[end] if was_end_lost else []]
     for version, kind in enumerate(("ready", "running", "failed"), 1):
         builder.event(approver, kind, version, 11, name="approver", detail=reason)
 

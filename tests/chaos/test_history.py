@@ -179,7 +179,7 @@ def test_events_lost_by_a_failover_leave_the_history(tmp_path: Path) -> None:
 
     assert [event.at for event in history.events[0]] == ["1-0", "5-0", "6-0", "12-0"]
     assert [[event.at for event in lost] for lost in history.rolled_back_events[0]] == [["9-0"]]
-    assert history.rollbacks[0] == [(9, 9)]
+    assert history.rollbacks[0] == [(9, 1009)]
 
 
 def test_events_that_were_not_read_again_after_a_failover_are_a_gap(tmp_path: Path) -> None:

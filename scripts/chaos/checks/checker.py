@@ -71,6 +71,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 
 from chaos.checks.agent_runs import ID_TIME, check_agent_runs
 from chaos.checks.answers import check_answers
@@ -154,7 +155,7 @@ def _lost(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Viol
 
 def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     final = history.final_state
-    unanswered = _orders_without_approver(timelines)
+    unanswered = _orders_without_approver(history, timelines)
     for task_id, timeline in timelines.items():
         if not timeline.ended and task_id not in unanswered:
             lease = (
@@ -172,17 +173,20 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
 
 
-def _orders_without_approver(timelines: dict[str, TaskTimeline]) -> set[str]:
-    """Orders that rightly still wait, since their approver was given up after three crashes."""
-    poisoned = {
-        task_id[ID_TIME]
-        for task_id, one in timelines.items()
-        if (one.name, one.detail) == ("approver", CRASHED_TOO_OFTEN)
-    }
+def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline]) -> set[str]:
+    """Orders that rightly still wait, since their approver has ended.
+
+    It was given up after three crashes, or it saw an end of the order that a failover then lost.
+    """
+    approvers = {key[ID_TIME]: one for key, one in timelines.items() if one.name == "approver"}
+    lost = chain.from_iterable(chain.from_iterable(history.rolled_back_events.values()))
+    lost_ends = {event.subject for event in lost if event.kind == "succeeded"}
     return {
         task_id
         for task_id, one in timelines.items()
-        if (one.name, one.last) == ("order", "suspended") and task_id[ID_TIME] in poisoned
+        if (one.name, one.last) == ("order", "suspended")
+        and (approver := approvers.get(task_id[ID_TIME]))
+        and (approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends))
     }
 
 

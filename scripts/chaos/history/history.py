@@ -16,6 +16,7 @@ from chaos.history.order_history import OrderHistory
 from chaos.history.state_history import StateHistory
 from coordq.base.ids import shard_of
 from coordq.base.terminal import CONTINUATION
+from coordq.engine.server_discovery import MASTER_VALID_S
 from coordq.work.tasks.events.model import Event
 
 FLOW_TASK: Final = "member"
@@ -260,7 +261,8 @@ def _find_lost_events(history: History, shard: int) -> None:
         lost = [event for event in read if event not in survived]
         history.rolled_back_events[shard][number] = lost
         since_ms = lost[0].ms if lost else read[-1].ms if read else 0
-        until_ms = read[-1].ms if read else 0
+        # Other processes may learn of the failover later than the tailer, and write until then.
+        until_ms = read[-1].ms + int(MASTER_VALID_S * 1000) if read else 0
         history.rollbacks.setdefault(shard, []).append((since_ms, until_ms))
 
 
