@@ -202,6 +202,19 @@ with coordq.connect() as client:
     coordq.testing.run_burst(client, agent)
 assert len(events) == 1
 """,
+    "web": """
+import re, subprocess, urllib.parse, urllib.request
+browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+with subprocess.Popen("coordq dashboard --port 0".split(), stdout=subprocess.PIPE) as server:
+    try:
+        link = server.stdout.readline().decode().strip()
+        paths = re.findall('(?:src|href)="(/[^"?]*)"', browser.open(link).read().decode())
+        assert {"/static/htmx.min.js", "/static/dashboard.css", "/queues"} <= set(paths)
+        for path in paths:
+            assert browser.open(urllib.parse.urljoin(link, path)).read()
+    finally:
+        server.terminate()
+""",
 }
 """A program for each extra that fails without it."""
 CONSENSUS: Final = """

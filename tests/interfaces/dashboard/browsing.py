@@ -93,6 +93,14 @@ class Tab:
             target.click()
         self.wait_for_content()
 
+    def tab_to(self, target: Locator) -> None:
+        """Presses the tab key until an element has the focus."""
+        for _ in range(50):
+            self.page.keyboard.press("Tab")
+            if target.evaluate("element => element === document.activeElement"):
+                return
+        raise AssertionError(f"the tab key does not reach {target}")
+
     def check_accessibility(self) -> None:
         """Fails if axe-core finds a violation, or if the page can be scrolled sideways."""
         from axe_playwright_python.base import AXE_SCRIPT

@@ -10,11 +10,13 @@ import sys
 import tempfile
 from dataclasses import dataclass
 from email.message import Message
+from functools import partial
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlencode, urlsplit
 
 from tests.servers import Startable, dying_with_parent
+from tests.waiting import wait_until
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,3 +92,8 @@ class DashboardProcess(Startable):
         """Logs in with a token, by default that of the link, and returns the header `Cookie`."""
         query = f"token={token}" if token else urlsplit(self.link).query
         return self.request(f"/?{query}").headers["set-cookie"].partition(";")[0]
+
+    def content(self, path: str, cookie: str) -> str:
+        """Asks for an update of a page, as a tab does, until Redis has answered."""
+        ask = partial(self.request, path, Cookie=cookie, X_Coordq_Version="none")
+        return wait_until(lambda: ask().text, what=f"the content of {path}")

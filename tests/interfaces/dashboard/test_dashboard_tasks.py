@@ -1,0 +1,154 @@
+"""The list of tasks and the page of a task, in a browser."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+import coordq
+from coordq import Client
+from tests.fixtures.commands import end
+from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
+from tests.interfaces.dashboard.conftest import NewDashboard
+from tests.servers import Server
+from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task
+
+pytestmark = pytest.mark.integration
+
+
+def search(tab: Tab, text: str) -> None:
+    box = tab.page.get_by_role("searchbox", name="by its id")
+    box.fill(text)
+    with tab.page.expect_navigation():
+        box.press("Enter")
+
+
+def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
+    """Each filter narrows the list and stands in the URL. Two pages show each task once."""
+    wanted = client.tasks.enqueue_many([("send", {})] * 55, queue="mail", tenant="acme")
+    client.tasks.enqueue("other", queue="mail", tenant="acme")
+    client.tasks.enqueue("send", tenant="acme")
+    client.tasks.enqueue("send", queue="mail")
+    client.tasks.enqueue("send", queue="mail", tenant="acme", delay=3600)
+    filters = {"Task name": "send", "Queue": "mail", "Tenant": "acme"}
+    tab.open("/tasks")
+
+    tab.follow(tab.link("Ready"))
+    for label, text in filters.items():
+        tab.page.get_by_role("textbox", name=label).fill(text)
+    tab.page.get_by_label("Newer than").select_option("1 hour")
+    tab.follow(tab.button("Filter"))
+
+    query = dict(parse_qsl(urlsplit(tab.page.url).query))
+    assert set(query.values()) == {"ready", "1h", *filters.values()}
+    shown = tab.rows("Tasks").locator(".id").all_inner_texts()
+    tab.follow(tab.link("Next"))
+    shown += tab.rows("Tasks").locator(".id").all_inner_texts()
+    assert sorted(shown) == sorted(handle.id for handle in wanted)
+    tab.follow(tab.link("First page"))
+    expect(tab.rows("Tasks")).to_have_count(50)
+    tab.open("/tasks?until=1h")
+    expect(tab.content).to_contain_text("No matching task was found.")
+    tab.open("/tasks?since=yesterday")
+    expect(tab.content).to_contain_text("'yesterday' is not a time.")
+
+
+def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> None:
+    """Tasks that do not match, or that arrive after the question, stay."""
+    counted = client.tasks.enqueue_many([("job", {})] * 60, queue="mail")
+    other = client.tasks.enqueue("job")
+    tab.open("/tasks?queue=mail")
+
+    tab.button("Cancel all that match").click()
+    expect(tab.dialog).to_contain_text("Cancel 60 tasks?")
+    late = client.tasks.enqueue("job", queue="mail")
+    tab.button("Cancel 60 tasks").click()
+
+    expect(tab.toast).to_contain_text("Cancelled 60 tasks.")
+    assert {handle.get().state for handle in counted} == {"cancelled"}
+    assert other.get().state == late.get().state == "ready"
+
+
+def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> None:
+    """The page offers what the state of the task allows, and follows that state."""
+    handle = client.tasks.enqueue("job", {"city": "Paris"}, delay=3600)
+    state = tab.page.locator(".byline .state")
+    tab.open(f"/tasks/show?id={handle.id}")
+    expect(tab.page.get_by_label("Arguments")).to_contain_text('"Paris"')
+
+    tab.button("Run now").click()
+    expect(state).to_have_text("ready")
+    tab.button("Cancel").click()
+    tab.button("Cancel the task").click()
+    expect(state).to_have_text("cancelled")
+    expect(tab.content).to_contain_text("cancelled by ")
+    tab.button("Retry").click()
+    expect(state).to_have_text("ready")
+    claim_task(client)
+    tab.button("Cancel").click()
+    tab.button("Cancel the task").click()
+
+    expect(tab.content).to_contain_text("Its worker was asked to stop it.")
+    assert handle.get().cancel_requested
+
+
+def test_any_id_is_found(client: Client, tab: Tab) -> None:
+    """People paste the ids of tasks and flows into the same field, often with spaces."""
+    task_id = client.tasks.enqueue("crawl").id
+    end(client, task_id, "failed", "no such host")
+    flow = coordq.Flow("audit")
+    flow.task("job")
+    flow_id = client.flows.run(flow).id
+    tab.tolerate("status of 404")
+    tab.open("/")
+
+    search(tab, flow_id)
+    expect(tab.page.get_by_role("heading", level=1)).to_have_text("audit")
+    for unknown in (coordq.new_id(), "no such id"):
+        search(tab, unknown)
+        expect(tab.page.get_by_role("heading", level=1)).to_have_text("Not found")
+        expect(tab.content).to_contain_text(unknown)
+    search(tab, f" {task_id} ")
+    expect(tab.content).to_contain_text("ValueError no such host")
+    expect(tab.page.get_by_label("Traceback")).to_contain_text("line 1")
+    with tab.page.expect_response(re.compile("/tasks/json")) as download:
+        tab.link("View as JSON").click()
+    assert json.loads(download.value.text())["id"] == task_id
+
+
+def test_jobs_of_rq_are_listed_found_and_retried(
+    new_server: Callable[..., Server],
+    new_dashboard: NewDashboard,
+    new_tab: NewTab,
+    tmp_path: Path,
+) -> None:
+    """A job is shown under its own id and function, both before and after a worker has run it."""
+    import redis
+    import rq
+
+    from tests.integrations.rq.support import RQWorkerProcess
+
+    url = new_server().url  # RQ's keys have no namespace
+    tab = new_tab(new_dashboard(url=url))
+    with redis.Redis.from_url(url) as connection:
+        queue = rq.Queue(connection=connection)
+        failing = queue.enqueue("math.sqrt", -1)
+        with RQWorkerProcess(tmp_path, url, "--rq", "default"):
+            wait_until(lambda: failing.is_failed, what="the job has failed")
+        waiting = queue.enqueue("math.floor", 1.5)
+
+        tab.open("/tasks?state=ready")
+        tab.follow(tab.link("math.floor"))
+        expect(tab.page.locator(".byline")).to_contain_text(f"queued{waiting.id}")
+        search(tab, failing.id)
+        expect(tab.page.get_by_label("Traceback")).to_contain_text("ValueError")
+        tab.check_accessibility()
+        tab.button("Retry").click()
+
+        expect(tab.toast).to_contain_text("The task is ready again.")
