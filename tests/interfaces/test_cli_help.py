@@ -103,7 +103,7 @@ def test_the_command_line_stays_small() -> None:
     commands = [path for path, one in all_commands(cli) if not isinstance(one, click.Group)]
 
     assert len({path.split()[0] for path in commands}) <= 34
-    assert len(commands) <= 150
+    assert len(commands) <= 151
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ class Tab:
         unexpected = [
             text for text in self._problems if not any(re.search(p, text) for p in self._tolerated)
         ]
-        assert not unexpected
+        assert not unexpected, [text[:300] for text in unexpected]
 
     def open(self, path: str) -> None:
         """Goes to an address, and waits for its content."""

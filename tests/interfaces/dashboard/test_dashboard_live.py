@@ -72,7 +72,7 @@ def test_an_update_keeps_what_is_open_in_a_task(client: Client, tab: Tab) -> Non
         ctx.log("done")
         return len(lines)
 
-    handle = client.tasks.enqueue("read", {"lines": list(range(500))})
+    handle = client.tasks.enqueue("read", {"lines": list(range(5000))})
     arguments = tab.page.get_by_label("Arguments")
     with InProcessWorker(client, agent, drain_timeout=0):
         tab.open(f"/tasks/show?id={handle.id}")
@@ -80,7 +80,7 @@ def test_an_update_keeps_what_is_open_in_a_task(client: Client, tab: Tab) -> Non
         arguments.focus()
         arguments.evaluate("element => element.scrollTop = 300")
         go_on.set()
-        expect(tab.page.get_by_label("Result", exact=True)).to_have_text("500")
+        expect(tab.page.get_by_label("Result", exact=True)).to_have_text("5000")
 
     expect(tab.page.get_by_text("the first result")).to_be_visible()
     expect(tab.page.get_by_text("the second result")).to_be_hidden()

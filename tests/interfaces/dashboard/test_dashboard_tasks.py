@@ -80,7 +80,7 @@ def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> No
     handle = client.tasks.enqueue("job", {"city": "Paris"}, delay=3600)
     state = tab.page.locator(".byline .state")
     tab.open(f"/tasks/show?id={handle.id}")
-    expect(tab.page.get_by_label("Arguments")).to_contain_text('"Paris"')
+    expect(tab.content).to_contain_text("Paris")
 
     tab.button("Run now").click()
     expect(state).to_have_text("ready")

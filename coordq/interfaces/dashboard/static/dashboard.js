@@ -112,7 +112,8 @@ function showOutput(pre, steps, error) {
   for (const [step, chunks] of [...steps, ["", [error ?? ""]]]) {
     const text = chunks.join("");
     if (!text) continue;
-    const label = Object.assign(document.createElement("b"), { textContent: printable(step) });
+    const name = printable(step).replace(/#1$/, ""); // only repeats of a step are numbered
+    const label = Object.assign(document.createElement("b"), { textContent: name });
     const left = text.length - OUTPUT_MAX;
     const cut = left > 0 ? `… ${left.toLocaleString("en")} earlier characters …\n` : "";
     pre.append(label, cut + printable(text.slice(-OUTPUT_MAX)));
