@@ -9,13 +9,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from coordq import Client
+from coordq import Client, ConsumerGroup, Flow
 from coordq.base.clock import redis_now_ms
 from coordq.engine import keys
+from coordq.errors import TaskFailed
 
 SHOP: Final = Path(__file__).with_name("shop.py")
 QUEUES: Final = "default,mail,payments"
@@ -73,6 +74,119 @@ def add_tasks(client: Client) -> dict[str, str]:
     wait_for(lambda: asking <= {request.task_id for request in tasks.approvals()})
     wait_for(lambda: client.stats().dead_letters >= len(charges) + 3)
     return {name: handle.id for name, handle in handles.items()}
+
+
+def add_flows(client: Client) -> dict[str, str]:
+    """Adds a flow that runs, one that has failed and one that has succeeded. Returns their ids."""
+    launch = Flow("launch", description="The spring catalogue for three markets")
+    catalogue = launch.task("prepare", key="fetch_catalogue")
+    products = [f"product-{at}" for at in range(48)]
+    texts = launch.map("prepare", products, into="item", key="translate", after=catalogue)
+    prices = launch.task("prepare", key="update_prices", after=catalogue)
+    export = launch.task("export_orders", {"month": "March"}, key="export_stock", after=catalogue)
+    review = launch.approval("review", "Are the texts and prices right?", after=[texts, prices])
+    launch.task("prepare", key="publish", after=[review, export])
+    checkout = Flow("checkout", description="Order 40,771")
+    reserved = checkout.task("prepare", key="reserve_stock")
+    charged = checkout.task(
+        "charge_card", {"order": 40_771, "amount": 59.0}, queue="payments", after=reserved
+    )
+    checkout.task("send_receipt", {"order": 40_771}, queue="mail", after=charged)
+    newsletter = Flow("newsletter", description="Week 12, to 120 customers")
+    newsletter.map("send_receipt", range(120), into="order", key="send", queue="mail")
+    ids = {flow.name: client.flows.run(flow).id for flow in (newsletter, checkout, launch)}
+    wait_for(lambda: all(client.flows.get(ids[name]).ended for name in ("newsletter", "checkout")))
+    wait_for(lambda: client.flows.get(ids["launch"]).step("review").state == "suspended")
+    return ids
+
+
+def add_schedules(client: Client) -> None:
+    """Adds schedules, of which some have run."""
+    schedules = client.schedules
+    schedules.add(
+        "morning-digest",
+        "send_receipt",
+        {"order": 1},
+        cron="0 9 * * mon-fri",
+        tz="Europe/Berlin",
+        queue="mail",
+    )
+    schedules.add("refresh-prices", "prepare", every="15m")
+    schedules.add("sync-crm", "sync_contact", {"contact": {"name": "Ada"}}, every="1h")
+    schedules.add(
+        "monthly-export", "export_orders", {"month": "May"}, cron="0 3 1 * *", paused=True
+    )
+    for name in ["refresh-prices"] * 6 + ["morning-digest"] * 3 + ["sync-crm"] * 2:
+        with suppress(TaskFailed):
+            schedules.trigger(name).result(WAIT_S)
+
+
+def add_agents(client: Client) -> str:
+    """Adds agents with a topology, breakers, messages and a session. Returns the session's id."""
+    for name, role, skills, load in (
+        ("planner", "lead", ["planning"], 0.35),
+        ("writer", "author", ["german", "spanish", "writing"], 0.8),
+        ("critic", "reviewer", ["legal", "style"], 0.1),
+    ):
+        client.agents.register(name, role=role, capabilities=skills, load=load, ttl=3600)
+        client.bus.add_group(ConsumerGroup(f"@{name}"))
+    client.breakers.open("payment-gateway", reason="maintenance until 14:00", by="ada")
+    for subject in ["openai"] * 12 + ["search-api"] * 5:
+        client.breakers.call(subject, lambda: None)
+    client.breakers.flush()
+    client.bus.add_group(ConsumerGroup("billing", ("orders.*",)))
+    client.bus.add_group(ConsumerGroup("warehouse", ("orders.created", "stock.*")))
+    client.bus.set_channel_capacity("orders.created", max_entries=500, max_bytes=2**20)
+    for topic, amount in (("stock.low", 7), ("orders.refunded", 24), ("orders.created", 310)):
+        client.bus.publish_many((topic, {"number": at}) for at in range(amount))
+    people = {"planner": "chair", "writer": "author", "critic": "reviewer"}
+    planner = client.sessions.open(
+        "Which market do we launch first?", participants=people, agent="planner"
+    )
+    writer, critic = (client.sessions.get(planner.id, agent=name) for name in ("writer", "critic"))
+    planner.say("We can afford one launch in March. Germany has the volume, Spain the margin.")
+    writer.say("The German texts are ready. The Spanish ones need another week.")
+    critic.say("The German warranty wording has not been checked yet.", to=["planner"])
+    offer = planner.offer({"market": "Germany", "date": "March 17", "budget_eur": 40_000})
+    critic.accept(offer.number, "Agreed, if the warranty is checked by Friday.")
+    members = ["planner", "analyst", "writer", "backend", "critic"]
+    client.topology.set("tree", members, fanout=2, by="ada", reason="one lead for the launch")
+    return planner.id
+
+
+def add_plan_and_memory(client: Client) -> None:
+    """Adds a plan in which two edits have conflicted, and entries of the memory."""
+    with client.plans.open("spring-launch", me="planner") as plan:
+        plan.add("research", title="Compare the three markets", status="done", assignee="analyst")
+        plan.add("prices", title="Set the prices", status="done", assignee="planner")
+        plan.add(
+            "texts",
+            title="Translate 48 product pages",
+            status="running",
+            progress=65,
+            assignee="writer",
+        )
+        plan.add("photos", title="Shoot new photos", status="running", progress=20)
+        plan.add("warranty", title="Check the warranty wording", status="blocked", priority="high")
+        plan.add("mail", title="Announce it to customers", after=["texts"], labels=["marketing"])
+        plan.add("publish", title="Publish the catalogue", after=["texts", "warranty"])
+        plan.sync()
+        with client.plans.open("spring-launch", me="critic") as other:
+            other.go_offline()
+            other["warranty"].update(assignee="critic")
+            plan["warranty"].update(assignee="analyst")
+            plan.sync()
+            other.go_online()
+    memory = client.memory.using(me="analyst", embedder="none")
+    memory.add("Most returns of refurbished phones name the battery.", "semantic", 0.8, ["returns"])
+    memory.add(
+        "When the gateway answers 503, pause the payments queue first.",
+        "procedural",
+        0.9,
+        ["payments"],
+    )
+    memory.add("The launch in Spain slipped by a week because of translations.", tags=["launch"])
+    memory.add("Drafting the German warranty text.", "working", 0.3)
 
 
 def add_history(client: Client) -> None:

@@ -29,6 +29,9 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
     """Fills the namespace, and returns the addresses of all pages by the name of their picture."""
     ids = sample.add_tasks(client)
     sample.add_history(client)
+    flows, session_id = sample.add_flows(client), sample.add_agents(client)
+    sample.add_schedules(client)
+    sample.add_plan_and_memory(client)
     group = client.dead_letters.groups()[0].key
     return {
         "overview": "/",
@@ -40,6 +43,17 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
         "approvals": "/approvals",
         "dead-letters": "/dead-letters",
         "dead-letter-group": f"/dead-letters?group={group}",
+        "flows": "/flows",
+        "flow": f"/flows/show?id={flows['launch']}",
+        "failed-flow": f"/flows/show?id={flows['checkout']}",
+        "schedules": "/schedules",
+        "workers": "/workers",
+        "agents": "/agents",
+        **{view: f"/agents?view={view}" for view in ("topology", "breakers", "topics", "sessions")},
+        "session": f"/agents/session?id={session_id}",
+        "plans": "/plans",
+        "plan": "/plans/show?name=spring-launch",
+        **{view: f"/plans?view={view}" for view in ("memory", "consensus")},
     }
 
 

@@ -13,8 +13,8 @@ ANSWER: Final = (
     "Spain has the highest margin. Returns are the main cost, and most of them name the battery."
 )
 
-backend = coordq.Agent("backend")
-analyst = coordq.Agent("analyst")
+backend = coordq.Agent("backend", role="service", capabilities=["payments", "mail"])
+analyst = coordq.Agent("analyst", role="researcher", capabilities=["search", "writing"])
 
 
 @backend.task(queue="mail")
@@ -43,6 +43,12 @@ async def export_orders(ctx: Context, month: str) -> None:
     """Runs until it is cancelled."""
     ctx.progress(6_400, 10_000, f"6,400 orders of {month} are written")
     await asyncio.Event().wait()
+
+
+@backend.task
+async def prepare(item: str = "") -> str:
+    """A step of a flow that succeeds at once."""
+    return item
 
 
 async def _call_model(ctx: Context, seconds: float, tokens: int, answer: str = "") -> str:

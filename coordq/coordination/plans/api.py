@@ -15,9 +15,10 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
 from coordq.coordination.plans.plan import AsyncPlan
+from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
-from coordq.coordination.plans.replication.stored_plan import first_cursor
+from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of, run_in_thread
@@ -78,6 +79,18 @@ class AsyncPlansAPI(AsyncAPIBase):
         plans = self._open_plans()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return AsyncPlan(self._client, plans, await result_of(opening))
+
+    async def get(self, name: str) -> PlanView:
+        """Returns a read-only copy of a plan as it is stored now, which needs no closing.
+
+        Unlike `open`, it writes nothing to Redis, and the copy receives no later edits.
+
+        Raises InvalidInput (invalid-name), NotFound (plan-not-found), UnrecognizedData.
+        """
+        at = first_cursor(name, self._shards)
+        options = await self._engine.run(calls.create(at, "", PlanOptions()))
+        stored = await storage.load(self._engine, at)
+        return PlanView(await run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
 
     async def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""

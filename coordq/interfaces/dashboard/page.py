@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 from urllib.parse import quote, urlencode
@@ -41,6 +41,8 @@ class Slice(Generic[T]):
     start: int
     total: int
     parameter: str
+    has_more: bool = False
+    """Whether there are rows that were not counted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +83,20 @@ class Visit:
 
     def slice(self, rows: Sequence[T], parameter: str = "start") -> Slice[T]:
         """Returns the rows from the position that a parameter gives."""
+        start = min(self._row(parameter), max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE)
+        return Slice(rows[start : start + PAGE_SIZE], start, len(rows), parameter)
+
+    def slice_of(self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:
+        """Like `slice`, for a method with a `limit`: it reads no further than the page."""
+        limit = self._row("start") + PAGE_SIZE + 1
+        rows = self.shared(read, limit=limit, **options)
+        return replace(self.slice(rows), has_more=len(rows) == limit)
+
+    def _row(self, parameter: str) -> int:
         text = self.params[parameter] or "0"
         if not (text.isascii() and text.isdecimal() and len(text) < 10):  # noqa: PLR2004
             raise InvalidInput(f"{parameter}={text!r} is not the number of a row.")
-        start = min(int(text), max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE)
-        return Slice(rows[start : start + PAGE_SIZE], start, len(rows), parameter)
+        return int(text)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,31 @@
 
 from typing import Final
 
-from coordq.interfaces.dashboard.pages import approvals, dead_letters, overview, queues, tasks
+from coordq.interfaces.dashboard.pages import (
+    agents,
+    approvals,
+    dead_letters,
+    flows,
+    overview,
+    plans,
+    queues,
+    schedules,
+    tasks,
+    workers,
+)
 
-_MODULES: Final = (overview, queues, tasks, approvals, dead_letters)
+_MODULES: Final = (
+    overview,
+    queues,
+    tasks,
+    flows,
+    approvals,
+    dead_letters,
+    schedules,
+    workers,
+    agents,
+    plans,
+)
 
 PAGES: Final = [page for module in _MODULES for page in module.PAGES]
 ACTIONS: Final = {name: one for module in _MODULES for name, one in module.ACTIONS.items()}

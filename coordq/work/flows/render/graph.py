@@ -58,6 +58,8 @@ class RenderNode:
     """A state as in `StepView`; "" in a plan."""
     states: Mapping[str, int] = field(default_factory=dict)
     """For several tasks: how many are in each state."""
+    members: tuple[str, ...] = ()
+    """For several tasks: their ids."""
 
     @property
     def count(self) -> int:
@@ -203,7 +205,8 @@ def _folded_node(group: list[RenderNode]) -> RenderNode:
     first = group[0]
     stem, dot, number = first.key.rpartition(".")
     key = stem if dot and number.isdecimal() else first.name
-    return replace(first, key=key, state=state, states=dict(states))
+    members = tuple(node.id for node in group)
+    return replace(first, key=key, state=state, states=dict(states), members=members)
 
 
 def graph_of_plan(plan: FlowPlan) -> Graph:

@@ -54,10 +54,10 @@ def width_of(words: Iterable[str]) -> float:
     return max(WIDTH_MIN, max(map(len, words), default=0) * CHARACTER + PADDING)
 
 
-def lay_out(graph: Graph) -> Layout:
-    """The positions of all nodes, and the points of all edges."""
+def lay_out(graph: Graph, widths: Mapping[str, float] | None = None) -> Layout:
+    """The positions of all nodes, and the points of all edges. widths: of the nodes, by id."""
     depths = graph.depths()
-    sizes = {node.id: width_of((node.title, node.notes)) for node in graph.nodes}
+    sizes = dict(widths or {node.id: width_of((node.title, node.notes)) for node in graph.nodes})
     routes = [
         (edge, _bends(edge, index, depths, len(graph.edges)))
         for index, edge in enumerate(graph.edges)

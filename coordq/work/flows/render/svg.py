@@ -58,7 +58,7 @@ def svg(graph: Graph, *, fold: bool = True) -> str:
         '<rect width="100%" height="100%" fill="#ffffff"/>',
         *(_edge(edge, points) for edge, points in layout.routes),
         *(_node(node, layout.positions[node.id]) for node in graph.nodes),
-        *_labels(layout),
+        *(_label(*label) for label in place_labels(layout)),
         "</svg>",
     ]
     return "\n".join(parts) + "\n"
@@ -85,20 +85,33 @@ def _node(node: RenderNode, place: Position) -> str:
 def _edge(edge: RenderEdge, points: Points) -> str:
     dashes = ' stroke-dasharray="5 4"' if edge.on in ("fallback", "failure") else ""
     stroke = "#b4232f" if edge.on == "failure" else "#6b7280"
+    return (
+        f'<path d="{curve(points)}" fill="none" stroke="{stroke}"{dashes} '
+        'marker-end="url(#arrow)"/>'
+    )
+
+
+def curve(points: Points) -> str:
+    """The data of an SVG path that runs smoothly through the points of an edge."""
     x, y = points[0]
     path = [f"M{x:g} {y:g}"]
     for to_x, to_y in points[1:]:
         half = (y + to_y) / 2
         path.append(f"C{x:g} {half:g} {to_x:g} {half:g} {to_x:g} {to_y:g}")
         x, y = to_x, to_y
+    return " ".join(path)
+
+
+def _label(x: float, y: float, short: str, whole: str) -> str:
     return (
-        f'<path d="{" ".join(path)}" fill="none" stroke="{stroke}"{dashes} '
-        'marker-end="url(#arrow)"/>'
+        f'<text x="{x:g}" y="{y:g}" text-anchor="middle" font-size="10" fill="#374151" '
+        f'stroke="#ffffff" stroke-width="3" paint-order="stroke">{_xml(short)}'
+        f"<title>{_xml(whole)}</title></text>"
     )
 
 
-def _labels(layout: Layout) -> list[str]:
-    """The labels of edges, close to the child if there is room."""
+def place_labels(layout: Layout) -> list[tuple[float, float, str, str]]:
+    """The centre, short text and whole text of each label, close to the child if there is room."""
     labels = _Labels()
     found = []
     for edge, points in layout.routes:
@@ -106,11 +119,7 @@ def _labels(layout: Layout) -> list[str]:
             continue
         short = edge.label if len(edge.label) <= LABEL_MAX else f"{edge.label[: LABEL_MAX - 1]}…"
         x, y = labels.place(points, len(short) * LABEL_CHARACTER, layout.width)
-        found.append(
-            f'<text x="{x:g}" y="{y:g}" text-anchor="middle" font-size="10" fill="#374151" '
-            f'stroke="#ffffff" stroke-width="3" paint-order="stroke">{_xml(short)}'
-            f"<title>{_xml(edge.label)}</title></text>"
-        )
+        found.append((x, y, short, edge.label))
     return found
 
 

@@ -1,0 +1,79 @@
+"""Agents and how they talk: the registry, the topology, breakers, topics and sessions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.base.names import check_choice
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
+from coordq.interfaces.dashboard.pictures import draw_topology
+
+
+def _registry(visit: Visit) -> Context:
+    wanted = visit.params["q"].strip().casefold()
+    found = [
+        one
+        for one in visit.shared(visit.client.agents.list)
+        if wanted in " ".join((one.name, one.role, *one.capabilities, *one.tasks)).casefold()
+    ]
+    return {"agents": visit.slice(found)}
+
+
+def _topology(visit: Visit) -> Context:
+    version = visit.shared(visit.client.topology.get)
+    if (topology := version.topology) is None:
+        return {"version": version}
+    states = {one.name: one.state for one in visit.shared(visit.client.agents.list)}
+    members = visit.slice(topology.members)
+    peers: dict[str, list[str]] = {name: [] for name in members.rows}
+    for one, other in () if topology.kind == "mesh" else topology.all_links():
+        peers.get(one, []).append(other)
+        if not topology.one_way:
+            peers.get(other, []).append(one)
+    drawn = {"picture": draw_topology(topology, states), "states": states}
+    return drawn | {"version": version, "members": members, "peers": peers}
+
+
+def _breakers(visit: Visit) -> Context:
+    found = visit.shared(visit.client.breakers.list)
+    ordered = sorted(found, key=lambda one: (one.state == "closed", one.subject))
+    return {"breakers": visit.slice(ordered)}
+
+
+def _topics(visit: Visit) -> Context:
+    groups = visit.slice(visit.shared(visit.client.bus.groups), "groups")
+    return {"channels": visit.slice_of(visit.client.bus.channels), "groups": groups}
+
+
+def _sessions(visit: Visit) -> Context:
+    return {"sessions": visit.slice_of(visit.client.sessions.list)}
+
+
+_VIEWS: Final = {
+    "registry": _registry,
+    "topology": _topology,
+    "breakers": _breakers,
+    "topics": _topics,
+    "sessions": _sessions,
+}
+
+
+def _agents(visit: Visit) -> Context:
+    view = check_choice("view", visit.params["view"] or "registry", _VIEWS)
+    return {"view": view, "found": visit.attempt(_VIEWS[view], visit)}
+
+
+def _session(visit: Visit) -> Context:
+    session = visit.client.sessions.get(visit.params["id"].strip())
+    view = session.get()
+    numbers = visit.slice(range(view.last_turn))
+    turns = session.transcript(after=numbers.start, limit=PAGE_SIZE)
+    people = visit.slice(view.participants, "participants")
+    return {"session": view, "numbers": numbers, "turns": turns, "participants": people}
+
+
+PAGES: Final = (
+    Page("/agents", "Agents", "agents.html", _agents),
+    Page("/agents/session", "Session", "session.html", _session),
+)
+ACTIONS: Final[dict[str, Action]] = {}

@@ -1,0 +1,82 @@
+"""The list of flows, and one flow with its graph and its steps."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pictures import draw_flow
+from coordq.work.flows.api import STATES
+from coordq.work.flows.render.graph import graph_of_view
+from coordq.work.flows.status.causes import causing_steps
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.flows.status.view import FlowView, StepView
+
+HELD: Final = ("suspended", "ready", "scheduled")
+"""If no step runs, a step in one of these states is what the flow waits for."""
+
+
+def _flows(visit: Visit) -> Context:
+    filters = {name: visit.params[name].strip() for name in ("state", "name")}
+    found = visit.attempt(visit.slice_of, visit.client.flows.list, **filters)
+    return {"flows": found, "states": STATES}
+
+
+def _read(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:
+    flow = client.flows.get(flow_id)
+    return flow, draw_flow(graph_of_view(flow))
+
+
+def _flow(visit: Visit) -> Context:
+    params = visit.params
+    flow, picture = visit.shared(_read, visit.client, params["id"].strip())
+    boxes = (node for node, *_ in picture["boxes"]) if picture else ()
+    group = next((node for node in boxes if params["group"] in node.members), None)
+    wanted = params["q"].strip().casefold()
+    steps = [flow.by_id[one] for one in group.members] if group else flow.steps
+    steps = [step for step in steps if wanted in f"{step.key} {step.name}".casefold()]
+    held = _held_step(flow)
+    return {
+        "flow": flow,
+        "picture": picture,
+        "group": group,
+        "counts": Counter(step.state for step in steps),
+        "steps": visit.slice([step for step in steps if params["state"] in {"", step.state}]),
+        "causes": causing_steps(flow) if flow.state == "failed" else [],
+        "held": held,
+        "why": held and visit.attempt(visit.shared, visit.client.tasks.why, held.id),
+    }
+
+
+def _held_step(flow: FlowView) -> StepView | None:
+    """The step that the flow waits for; None if it has ended or a step runs."""
+    if flow.ended or any(step.state == "running" for step in flow.steps):
+        return None
+    return next((step for state in HELD for step in flow.steps if step.state == state), None)
+
+
+def _ask_cancel(visit: Visit) -> Question:
+    flow = visit.client.flows.get(visit.params["id"], steps=False)
+    text = f"The steps that have not ended are cancelled. It has {flow.left:,} of them now."
+    return Question(f"Cancel the flow {flow.name}?", text, "Cancel the flow")
+
+
+def _cancel(visit: Visit) -> str:
+    flow = visit.client.flows.cancel(visit.params["id"], reason=f"cancelled by {visit.user}")
+    note = "" if flow.ended else " Its workers were asked to stop the running steps."
+    return f"Cancelled the flow {flow.name}.{note}"
+
+
+def _retry(visit: Visit) -> str:
+    flow = visit.client.flows.retry(visit.params["id"])
+    return f"The flow {flow.name} runs again. Steps that have succeeded are not repeated."
+
+
+PAGES: Final = (
+    Page("/flows", "Flows", "flows.html", _flows),
+    Page("/flows/show", "Flow", "flow.html", _flow),
+)
+ACTIONS: Final = {"cancel-flow": Action(_cancel, _ask_cancel), "retry-flow": Action(_retry)}

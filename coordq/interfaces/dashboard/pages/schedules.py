@@ -1,0 +1,37 @@
+"""Schedules, with their next and last runs."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.interfaces.cli.views.schedules import when
+from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
+from coordq.work.schedules.operations import NO_SUPERVISOR
+
+
+def _schedules(visit: Visit) -> Context:
+    wanted, views = visit.params["q"].strip().casefold(), visit.shared(visit.client.schedules.list)
+    found = [one for one in views if wanted in f"{one.name} {one.schedule.task}".casefold()]
+    found.sort(key=lambda view: not view.problem)
+    notice = NO_SUPERVISOR if any(view.warning == NO_SUPERVISOR for view in views) else ""
+    return {"schedules": visit.slice(found), "notice": notice, "when": when}
+
+
+def _pause(visit: Visit) -> str:
+    return f"Paused the schedule {visit.client.schedules.pause(visit.params['name']).name}."
+
+
+def _resume(visit: Visit) -> str:
+    return f"Resumed the schedule {visit.client.schedules.resume(visit.params['name']).name}."
+
+
+def _run(visit: Visit) -> str:
+    return f"Enqueued the task {visit.client.schedules.trigger(visit.params['name']).id}."
+
+
+PAGES: Final = (Page("/schedules", "Schedules", "schedules.html", _schedules),)
+ACTIONS: Final = {
+    "pause-schedule": Action(_pause),
+    "resume-schedule": Action(_resume),
+    "run-schedule": Action(_run),
+}

@@ -1,0 +1,48 @@
+"""Workers, with their health, zones and versions, and the state of the fleet."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from coordq.interfaces.cli.views.fleet import least_healthy_first
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+
+
+def _workers(visit: Visit) -> Context:
+    fleet = visit.shared(visit.client.fleet.status)
+    infos = {one.name: one.info for one in visit.shared(visit.client.workers.list)}
+    wanted, found = visit.params["q"].strip().casefold(), []
+    for worker in least_healthy_first(fleet.workers):
+        info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
+        texts = (info.get(name, "") for name in ("host", "queues", "version", "code_version"))
+        matches = wanted in " ".join(map(str, (worker.name, *texts))).casefold()
+        if matches and visit.params["zone"].strip() in {"", worker.zone}:
+            found.append((worker, info))
+    versions = Counter(
+        (str(info.get("version", "")), str(info.get("code_version", ""))) for info in infos.values()
+    )
+    zones = sorted(fleet.zones.items(), key=lambda zone: set(zone[1]) == {"healthy"})
+    return {
+        "fleet": fleet,
+        "load": {
+            key: sum(one.get(key, 0) for one in infos.values()) for key in ("running", "slots")
+        },
+        "workers": visit.slice(found),
+        "zones": visit.slice(zones, "zones"),
+        "versions": visit.slice(versions.most_common(), "versions"),
+    }
+
+
+def _ask_drain(visit: Visit) -> Question:
+    text = "It takes no new tasks, finishes the running ones, and exits."
+    return Question(f"Drain the worker {visit.params['name']}?", text, "Drain the worker")
+
+
+def _drain(visit: Visit) -> str:
+    visit.client.workers.drain(visit.params["name"])
+    return f"Asked the worker {visit.params['name']} to finish its tasks and exit."
+
+
+PAGES: Final = (Page("/workers", "Workers", "workers.html", _workers),)
+ACTIONS: Final = {"drain-worker": Action(_drain, _ask_drain)}
