@@ -14,7 +14,7 @@ import pytest
 import coordq
 from coordq import Client
 from tests.fixtures.commands import Shell
-from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
+from tests.interfaces.dashboard.browsing import NewTab, Tab
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess, HTTPAnswer
 
@@ -222,7 +222,7 @@ def test_another_site_cannot_act_through_the_browser(
     }"""
 
     tab.page.evaluate(attack, [f"{team.origin}/actions", PAUSE])
-    expect(tab.page.frame_locator("iframe").locator("#content")).to_have_count(0)
+    assert tab.page.frames[1].evaluate("location.protocol") == "chrome-error:"
     with tab.page.expect_response(f"{team.origin}/actions") as response:
         tab.button("Win").click()
 

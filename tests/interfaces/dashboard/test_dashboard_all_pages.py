@@ -13,6 +13,7 @@ import pytest
 
 import coordq.interfaces
 from coordq.interfaces.cli.root import cli
+from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
 
@@ -27,6 +28,10 @@ def addresses(shop: Shop) -> list[str]:
 
     Addresses are of one kind if they have the same path, view and names of parameters.
     """
+    sample.add_flows(shop.client)
+    sample.add_agents(shop.client)
+    sample.add_schedules(shop.client)
+    sample.add_plan_and_memory(shop.client)
     server, cookie = shop.dashboard, shop.dashboard.cookie()
     found = ["/", *(f"/tasks/show?id={task_id}" for task_id in shop.ids.values())]
     kinds: set[tuple[str | None, ...]] = {("/", None)}
@@ -83,6 +88,18 @@ def test_every_page_is_accessible_in_all_looks(addresses: list[str], shop_tab: T
                 "all => all.slice(0, 3).forEach(one => one.open = true)"
             )
             shop_tab.check_all_looks()
+
+
+@pytest.mark.long
+def test_updates_keep_every_field(addresses: list[str], shop_tab: Tab) -> None:
+    """A field that an update replaces loses its text and the focus."""
+    for address in one_of_each_page(addresses):
+        shop_tab.open(address)
+        fields = shop_tab.content.locator("input:visible").element_handles()
+        if fields:
+            shop_tab.content.evaluate("content => content.dataset.version = 'old'")
+            expect(shop_tab.content).not_to_have_attribute("data-version", "old")
+            assert all(field.evaluate("field => field.isConnected") for field in fields), address
 
 
 def test_a_question_is_accessible(shop_tab: Tab) -> None:
