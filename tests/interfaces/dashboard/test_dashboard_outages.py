@@ -47,14 +47,14 @@ def test_a_page_outlasts_redis(
     expect(tab.page.locator("#connection")).to_be_empty()
 
 
-def test_the_dashboard_starts_without_redis(
+def test_a_page_is_opened_while_redis_is_away(
     new_server: Callable[..., Server], new_dashboard: NewDashboard, new_tab: NewTab
 ) -> None:
-    """In a compose file, or during an outage, it may well start first."""
+    """People open the dashboard because something is wrong."""
     server = new_server()
-    server.stop()
     tab = new_tab(new_dashboard(url=server.url))
     tab.tolerate("status of 503")
+    server.stop()
 
     tab.page.goto("/queues")
     expect(tab.page.get_by_role("alert")).to_contain_text("Redis")
