@@ -82,7 +82,7 @@ def add_flows(client: Client) -> dict[str, str]:
     catalogue = launch.task("prepare", key="fetch_catalogue")
     products = [f"product-{at}" for at in range(48)]
     texts = launch.map("prepare", products, into="item", key="translate", after=catalogue)
-    prices = launch.task("prepare", key="update_prices", after=catalogue)
+    prices = launch.task("check_facts", {"market": "Spain"}, key="check_prices", after=catalogue)
     export = launch.task("export_orders", {"month": "March"}, key="export_stock", after=catalogue)
     review = launch.approval("review", "Are the texts and prices right?", after=[texts, prices])
     launch.task("prepare", key="publish", after=[review, export])
@@ -148,7 +148,7 @@ def add_agents(client: Client) -> str:
     writer.say("The German texts are ready. The Spanish ones need another week.")
     critic.say("The German warranty wording has not been checked yet.", to=["planner"])
     offer = planner.offer({"market": "Germany", "date": "March 17", "budget_eur": 40_000})
-    critic.accept(offer.number, "Agreed, if the warranty is checked by Friday.")
+    critic.accept(offer.turn, "Agreed, if the warranty is checked by Friday.")
     members = ["planner", "analyst", "writer", "backend", "critic"]
     client.topology.set("tree", members, fanout=2, by="ada", reason="one lead for the launch")
     return planner.id

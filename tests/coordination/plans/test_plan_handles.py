@@ -18,6 +18,24 @@ def plan(redis_url: str, namespace: str) -> Iterator[Plan]:
         yield client.plans.open("p", me="ada")
 
 
+def test_a_copy_refuses_edits_and_receives_none(client: coordq.Client) -> None:
+    """`get` reads the snapshot and the edits after it, and creates no plan."""
+    with client.plans.open("p", me="ada") as plan:
+        plan.add("a")
+        plan.trim()
+        plan.add("b")
+        plan.sync()
+        copy = client.plans.get("p")
+        plan.add("c")
+
+    assert copy.ids() == ["a", "b"]
+    with pytest.raises(coordq.InvalidInput, match="it is a copy"):
+        copy.add("d")
+    with pytest.raises(coordq.NotFound):
+        client.plans.get("other")
+    assert [one.name for one in client.plans.list()] == ["p"]
+
+
 def test_one_item_to_wait_for_needs_no_list(plan: Plan) -> None:
     """Flows take `after=task`, so people write it here too."""
     first = plan.add("a")

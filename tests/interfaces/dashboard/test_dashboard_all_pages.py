@@ -13,6 +13,7 @@ import pytest
 
 import coordq.interfaces
 from coordq.interfaces.cli.root import cli
+from dashboard import sample
 from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.interfaces.dashboard.conftest import Shop
 
@@ -27,6 +28,11 @@ def addresses(shop: Shop) -> list[str]:
 
     Addresses are of one kind if they have the same path, view and names of parameters.
     """
+    sample.add_flows(shop.client)
+    sample.add_agents(shop.client)
+    sample.add_plan_and_memory(shop.client)
+    shop.client.schedules.add("refresh-prices", "prepare", every="1h")
+    shop.client.schedules.trigger("refresh-prices")
     server, cookie = shop.dashboard, shop.dashboard.cookie()
     found = ["/", *(f"/tasks/show?id={task_id}" for task_id in shop.ids.values())]
     kinds: set[tuple[str | None, ...]] = {("/", None)}

@@ -140,6 +140,7 @@ def test_text_in_a_job_of_rq(
 def hostile_queries() -> list[str]:
     names = (
         "id q sort start cursor state queue name tenant since until error group range after view"
+        " zone zones type scope namespace"
     )
     values = [quote(TEXTS["script"]), "%ED%A0%80%FF", "-1", "9" * 5000, "9999-12-31", "%60W" * 9000]
     return [f"{name}={value}" for name in names.split() for value in values]

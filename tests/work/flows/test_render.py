@@ -113,6 +113,17 @@ def test_indentation_is_limited() -> None:
     assert max(len(str(row)) for row in shown_rows) < 80
 
 
+def test_a_node_is_named_after_a_map_only_if_all_belong_to_it() -> None:
+    """Another step with the same task and edges is folded with them."""
+    flow = Flow("f")
+    flow.map("job", range(6), into="n", key="pages")
+    flow.task("job", key="index")
+
+    (node,) = graph_of_plan(flow.plan()).folded().nodes
+
+    assert (node.key, len(node.members)) == ("job", 7)
+
+
 def test_similar_paths_are_folded() -> None:
     """A map whose tasks each have a child takes two rows."""
     flow = Flow("f")

@@ -204,7 +204,8 @@ def _folded_node(group: list[RenderNode]) -> RenderNode:
     state = next((state for state in _STATE_ORDER if state in states), group[0].state)
     first = group[0]
     stem, dot, number = first.key.rpartition(".")
-    key = stem if dot and number.isdecimal() else first.name
+    is_one_map = dot and number.isdecimal() and all(one.key.startswith(stem) for one in group)
+    key = stem if is_one_map else first.name
     members = tuple(node.id for node in group)
     return replace(first, key=key, state=state, states=dict(states), members=members)
 
