@@ -30,8 +30,9 @@ def addresses(shop: Shop) -> list[str]:
     """
     sample.add_flows(shop.client)
     sample.add_agents(shop.client)
-    sample.add_schedules(shop.client)
     sample.add_plan_and_memory(shop.client)
+    shop.client.schedules.add("refresh-prices", "prepare", every="1h")
+    shop.client.schedules.trigger("refresh-prices")
     server, cookie = shop.dashboard, shop.dashboard.cookie()
     found = ["/", *(f"/tasks/show?id={task_id}" for task_id in shop.ids.values())]
     kinds: set[tuple[str | None, ...]] = {("/", None)}

@@ -89,8 +89,9 @@ feedback.addEventListener("click", (event) => {
 // A proxy's error page is not ours to show, and an action without an answer may have been done.
 function failed(event) {
   event.preventDefault();
-  const toast = Object.assign(document.createElement("p"), { className: "toast bad" });
-  toast.textContent = "The server has not confirmed this action. Check whether it was done.";
+  const toast = Object.assign(document.createElement("div"), { className: "toast bad" });
+  toast.innerHTML = `<p>The server has not confirmed this action. Check whether it was done.</p>
+    <button data-dismiss>Close</button>`;
   feedback.replaceChildren(toast);
 }
 
@@ -147,6 +148,8 @@ async function followOutput() {
   }
 }
 
-document.querySelector('.side [aria-current]')?.scrollIntoView({ block: "nearest", inline: "center" });
+// On a phone the navigation scrolls. `scrollIntoView` would also move where the tab key starts.
+const here = document.querySelector(".side [aria-current]");
+here?.parentElement.scrollTo({ left: here.offsetLeft - (innerWidth - here.offsetWidth) / 2 });
 keepUpdating();
 if (location.pathname.endsWith("/tasks/show")) followOutput();
