@@ -82,7 +82,8 @@ class DashboardProcess(Startable):
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         try:
-            connection.request("POST" if form else "GET", path, form and urlencode(form), named)
+            body = urlencode(form) if form else None
+            connection.request("POST" if form else "GET", path, body, named)
             response = connection.getresponse()
             return HTTPAnswer(response.status, response.headers, response.read().decode())
         finally:
