@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Locator, LocatorAssertions, Page, ViewportSize
+    from playwright.sync_api import Browser, Dialog, Locator, Page, ViewportSize
+    from playwright.sync_api._generated import LocatorAssertions
 
 TIMEOUT_MS = 60_000
 """It only ends a test that hangs."""
@@ -47,11 +48,15 @@ class Tab:
         note, host = self._problems.append, urlsplit(origin).netloc
         self.page.on("console", lambda said: note(said.text) if said.type == "error" else None)
         self.page.on("pageerror", lambda error: note(f"uncaught: {error}"))
-        self.page.on("dialog", lambda box: (note(f"alert: {box.message}"), box.dismiss())[1])
+        self.page.on("dialog", self._dismiss)
         self.page.on(
             "request",
             lambda sent: None if urlsplit(sent.url).netloc == host else note(f"sent: {sent.url}"),
         )
+
+    def _dismiss(self, box: Dialog) -> None:
+        self._problems.append(f"alert: {box.message}")
+        box.dismiss()
 
     def tolerate(self, pattern: str) -> None:
         """Accepts the problems that a test causes on purpose: `tab.tolerate("status of 404")`."""
