@@ -89,8 +89,9 @@ feedback.addEventListener("click", (event) => {
 // A proxy's error page is not ours to show, and an action without an answer may have been done.
 function failed(event) {
   event.preventDefault();
-  const toast = Object.assign(document.createElement("p"), { className: "toast bad" });
-  toast.textContent = "The server has not confirmed this action. Check whether it was done.";
+  const toast = Object.assign(document.createElement("div"), { className: "toast bad" });
+  toast.innerHTML = `<p>The server has not confirmed this action. Check whether it was done.</p>
+    <button data-dismiss>Close</button>`;
   feedback.replaceChildren(toast);
 }
 
@@ -112,7 +113,8 @@ function showOutput(pre, steps, error) {
   for (const [step, chunks] of [...steps, ["", [error ?? ""]]]) {
     const text = chunks.join("");
     if (!text) continue;
-    const label = Object.assign(document.createElement("b"), { textContent: printable(step) });
+    const name = printable(step).replace(/#1$/, ""); // only repeats of a step are numbered
+    const label = Object.assign(document.createElement("b"), { textContent: name });
     const left = text.length - OUTPUT_MAX;
     const cut = left > 0 ? `… ${left.toLocaleString("en")} earlier characters …\n` : "";
     pre.append(label, cut + printable(text.slice(-OUTPUT_MAX)));
@@ -146,6 +148,8 @@ async function followOutput() {
   }
 }
 
-document.querySelector('.side [aria-current]')?.scrollIntoView({ block: "nearest", inline: "center" });
+// On a phone the navigation scrolls. `scrollIntoView` would also move where the tab key starts.
+const here = document.querySelector(".side [aria-current]");
+here?.parentElement.scrollTo({ left: here.offsetLeft - (innerWidth - here.offsetWidth) / 2 });
 keepUpdating();
 if (location.pathname.endsWith("/tasks/show")) followOutput();
