@@ -8,6 +8,9 @@
 # supervisors one leads; the other takes over when it is gone. Prometheus shows their metrics and
 # alerts at http://localhost:9090.
 #
+# The dashboard is at http://localhost:8075 and needs a token. Set COORDQ_TOKEN, or take the link with
+# a random one from `docker compose logs dashboard`.
+#
 # To try etcd as the consensus store (in production each member needs a machine of its own):
 #
 #   export COORDQ_CONSENSUS=etcd://etcd-1,etcd-2,etcd-3
@@ -113,6 +116,44 @@ services:
       resources:
         limits:
           memory: 128m
+
+  dashboard:
+    build: .
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        if [ -z "$$COORDQ_TOKEN" ]; then
+          export COORDQ_TOKEN="$$(python -c 'import secrets; print(secrets.token_hex(24))')"
+          echo "Open http://localhost:8075/?token=$$COORDQ_TOKEN"
+        fi
+        exec coordq dashboard
+    environment:
+      COORDQ_URL: redis://redis:6379/0
+      COORDQ_CONSENSUS:
+      COORDQ_TOKEN:
+      COORDQ_DASHBOARD_HOST: 0.0.0.0
+    ports:
+      - "127.0.0.1:8075:8075" # other machines need a proxy with TLS in front of it
+    depends_on:
+      redis:
+        condition: service_healthy
+    healthcheck:
+      test:
+        - CMD
+        - python
+        - -c
+        - from urllib.request import urlopen; urlopen("http://127.0.0.1:8075/static/icon.svg", timeout=2)
+      interval: 10s
+      timeout: 5s
+      retries: 3
+      start_period: 10s
+    init: true
+    stop_grace_period: 10s
+    restart: unless-stopped
+    deploy:
+      resources:
+        limits:
+          memory: 512m
 
   prometheus:
     image: prom/prometheus:v3.5.0

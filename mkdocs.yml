@@ -91,6 +91,7 @@ nav:
       - production/managed-redis.md
       - production/workers.md
       - production/deploying.md
+      - production/dashboard-mounting.md
       - production/upgrading.md
       - production/logging.md
       - production/metrics.md

@@ -62,23 +62,18 @@ can_install() {
     command -v uv >/dev/null 2>&1 || .venv/bin/python -m pip --version >/dev/null 2>&1
 }
 
-set_up() { # set_up EXTRAS: "" or test or dev
+set_up() { # set_up EXTRAS: web or test or dev
     wanted="$PWD $(cksum pyproject.toml) $(cat -- "${CONSTRAINTS:-/dev/null}" | cksum)"
-    case "$1" in # test has all of core, and dev all of test
-    dev) enough="dev" ;;
-    test) enough="test dev" ;;
-    *) enough="core test dev" ;;
-    esac
-    for have in $enough; do
+    for have in "$1" dev; do # dev has all of the others
         stamp=".venv/.installed-$have"
         if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$wanted" ] && runs .venv/bin/python; then
             return
         fi
     done
-    stamp=".venv/.installed-${1:-core}"
+    stamp=".venv/.installed-$1"
     say "Setting up .venv (once, about a minute) ..."
     can_install || make_venv "$(find_python)" || return 1
-    if ! pip_install -e ".${1:+[$1]}"; then
+    if ! pip_install -e ".[$1]"; then
         say "Installing coordq into .venv failed; the lines above say why."
         return 1
     fi

@@ -120,7 +120,7 @@ def running(words: list[str], shell: Shell, folder: Path) -> Iterator[subprocess
     """Run a command until the end of the block."""
     process = subprocess.Popen(
         [*COORDQ, *words],
-        env={**os.environ, **shell.environment},
+        env={**os.environ, **shell.environment, "COORDQ_DASHBOARD_PORT": "0"},
         cwd=folder,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -179,7 +179,7 @@ def test_worker_runs_a_task(shell: Shell, tmp_path: Path) -> None:
     task_id = shell.line("enqueue", "echo", "text=hi")
     done = subprocess.run(
         [*COORDQ, "worker", "--burst", "--lease", "6s", "--label", "a=b", "--zone", "rack-1"],
-        env={**os.environ, **shell.environment},
+        env={**os.environ, **shell.environment, "COORDQ_DASHBOARD_PORT": "0"},
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -207,7 +207,7 @@ def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "bad.py").write_text("import no_such_module\n")
     done = subprocess.run(
         [*COORDQ, "worker", "bad.py"],
-        env={**os.environ, **shell.environment},
+        env={**os.environ, **shell.environment, "COORDQ_DASHBOARD_PORT": "0"},
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -286,7 +286,7 @@ def test_dev_shows_a_live_view(
 ) -> None:
     """With the output of the worker above it; q ends it."""
     shell("fleet", "init", str(tmp_path))
-    view = screen("dev", str(tmp_path / "workers"))
+    view = screen("dev", str(tmp_path / "workers"), COORDQ_DASHBOARD_PORT="0")
     wait_until(client.workers.list, what="dev's worker")
     shell.line("enqueue", "echo", "text=hi", "--wait")
     view.wait_for("ended:")

@@ -172,7 +172,7 @@ def start(tmp_path: Path, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "coordq", "demo", *words],
         cwd=ROOT,
-        env=os.environ | {"TMPDIR": str(temporary)},
+        env=os.environ | {"TMPDIR": str(temporary), "COORDQ_DASHBOARD_PORT": "0"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -264,6 +264,7 @@ def test_lost_tasks_fail_the_demo(
     async def something_else() -> None: ...
     """
     (tmp_path / "audit.py").write_text(textwrap.dedent(text))
+    monkeypatch.setenv("COORDQ_DASHBOARD_PORT", "0")
     monkeypatch.setattr(fleet, "builtin_workers", lambda: tmp_path)
     monkeypatch.setattr(run, "STALL_S", 1.0)
 
@@ -278,6 +279,7 @@ def test_worker_that_does_not_start(
 ) -> None:
     """The error has the output of the worker."""
     (tmp_path / "audit.py").write_text("import nothing_of_this_name\n")
+    monkeypatch.setenv("COORDQ_DASHBOARD_PORT", "0")
     monkeypatch.setattr(fleet, "builtin_workers", lambda: tmp_path)
 
     with pytest.raises(CoordqError, match="nothing_of_this_name"):

@@ -7,6 +7,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -113,7 +114,8 @@ class _Dashboard:
         future = self._cache.get(key, partial(_load, page, asked), page.keep_s, self._threads)
         is_whole = known is None and page.template is not None
         patience_s = FIRST_BYTE_S if is_whole else ANSWER_S
-        await asyncio.wait([asyncio.wrap_future(future)], timeout=patience_s)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(future), patience_s)
         content = future.result() if future.done() else None
         if is_whole:
             body = Markup(content.text) if content else None  # noqa: S704 - from our templates

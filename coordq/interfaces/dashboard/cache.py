@@ -41,6 +41,7 @@ class ReadCache:
             if key in self._entries:
                 return self._entries[key].future
             entry = self._entries[key] = _Entry()
+            entry.future.set_running_or_notify_cancel()  # those who stop waiting cannot cancel it
 
         def fill() -> None:
             began = monotonic()

@@ -22,11 +22,13 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 )
 @option("--kill/--no-kill", "Whether a process is killed halfway.", default=True)
 @option("--limit N", "Audit N files at most.", type=click.IntRange(min=1))
+@option("--keep-open", "Keep the dashboard open after the report, until Ctrl-C.", is_flag=True)
 def demo_command(cli: GlobalOptions, **options: Any) -> None:
     """Run a demo: a worker is killed, and no task is lost.
 
     It measures all Python files in a folder as one flow, and kills a child process of the worker.
-    It uses a private Redis unless --url is given.
+    It uses a private Redis unless --url is given. With `coordq[web]` it prints a link to the
+    dashboard, which shows the flow while it runs.
     """
     from coordq.interfaces.cli.demo.run import run_demo
 

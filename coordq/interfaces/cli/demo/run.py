@@ -7,22 +7,25 @@ import signal
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
 import coordq
-from coordq.base import clock
-from coordq.errors import FlowFailed
+from coordq.base import clock, settings
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.errors import FlowFailed, InvalidSetting
+from coordq.interfaces.cli.background_commands import relay, running_dashboard
 from coordq.interfaces.cli.demo.fleet import CONCURRENCY, POLL_S, START_S, DemoWorker
 from coordq.interfaces.cli.demo.flow import audit_flow, find_sources
 from coordq.interfaces.cli.demo.screen import Screen, show_report
 from coordq.interfaces.cli.demo.task_history import TaskHistory
-from coordq.interfaces.cli.views.table import print_json
+from coordq.interfaces.cli.views.table import print_json, print_text
 from coordq.work.flows._sync.api import FlowHandle
 
 STALL_S: Final = 30.0
 """When no task has ended for this time, the remaining ones are lost."""
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run_demo(
@@ -31,6 +34,7 @@ def run_demo(
     processes: int = 4,
     kill: bool = True,
     limit: int | None = None,
+    keep_open: bool = False,
     json: bool = False,
     url: str | None = None,
 ) -> int:
@@ -38,22 +42,28 @@ def run_demo(
 
     path: a Python file or a folder, by default Python's standard library. limit: the maximum number
     of files. kill: whether a child process is killed halfway. url: the Redis to use, by default an
-    embedded one in a temporary folder. json: print only the report, as JSON. On Ctrl-C it ends all
-    its processes and returns 130.
+    embedded one in a temporary folder. json: print only the report, as JSON. keep_open: after the
+    report, serve the dashboard until Ctrl-C. An earlier Ctrl-C ends all processes and returns 130.
     """
     files = find_sources(path, limit)
     screen = Screen(quiet=json)
     try:
         with ExitStack() as stack:
-            for number in (signal.SIGINT, signal.SIGTERM):
+            for number in SIGNALS:
                 before = signal.signal(number, signal.default_int_handler)
                 stack.callback(signal.signal, number, before or signal.SIG_DFL)
             demo = _DemoRun(stack, screen, files, url, processes)
-            for number in (signal.SIGINT, signal.SIGTERM):  # the cleanup is not interrupted
+            link = demo.serve_dashboard(stack, required=keep_open) if keep_open or not json else ""
+            for number in SIGNALS:  # the cleanup is not interrupted
                 stack.callback(signal.signal, number, signal.SIG_IGN)
             report = demo.run(kill=kill)
             screen.close()
             (print_json if json else show_report)(report)
+            if keep_open:
+                with suppress(KeyboardInterrupt):
+                    print_text(f"the dashboard stays open until Ctrl-C: {link}", err=True)
+                    while True:
+                        time.sleep(POLL_S)
     except KeyboardInterrupt:
         screen.close()
         screen.say("interrupted; all processes of the demo have ended")
@@ -73,9 +83,26 @@ class _DemoRun:
         url, namespace = url or f"embedded://{folder / 'redis'}", f"demo-{os.getpid()}"
         screen.say(f"starting a worker with {processes} child processes")
         self.client = stack.enter_context(coordq.connect(url, namespace=namespace))
-        self.worker = DemoWorker(url, namespace, folder, processes)
+        self.url, self.worker = url, DemoWorker(url, namespace, folder, processes)
         stack.callback(self.worker.end)
         self.history, self.cursor, self.killed_ms = TaskHistory(frozenset()), "0", 0
+
+    def serve_dashboard(self, stack: ExitStack, *, required: bool) -> str:
+        """Print and return the link to the flows. Raises InvalidSetting if a required one fails."""
+        environment, namespace = settings.environment(COORDQ_URL=self.url), self.client.namespace
+        process, said = stack.enter_context(
+            running_dashboard(environment, "--namespace", namespace)
+        )
+        if process is None:
+            if required:
+                raise InvalidSetting(said)
+            self.screen.say(said)
+            return ""
+        BackgroundTasks.start_thread(relay, process, self.screen.say)
+        address, slash, query = said.rpartition("/")
+        link = f"{address}{slash}flows{query}"
+        self.screen.say(f"watch the flow in the dashboard: {link}")
+        return link
 
     def run(self, *, kill: bool) -> dict[str, Any]:
         """Run the flow, kill a process halfway, and return the report."""

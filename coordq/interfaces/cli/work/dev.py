@@ -1,17 +1,11 @@
-"""`coordq dev`: Redis, a supervisor, a worker and a live view in one terminal.
+"""`coordq dev`: Redis, a supervisor, a worker, the dashboard and a live view in one terminal.
 
-The connection of the live view keeps the embedded Redis running. The worker and the supervisor run
-in sessions of their own, so that Ctrl-C only reaches this process, which then ends them in order.
+The connection of the live view keeps the embedded Redis running.
 """
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -21,8 +15,14 @@ import click
 from coordq.base import settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.settings import django_settings_module
-from coordq.base.terminal import printable
 from coordq.errors import CoordqError, InvalidInput
+from coordq.interfaces.cli.background_commands import (
+    DRAIN_S,
+    Process,
+    relay,
+    running,
+    running_dashboard,
+)
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.errors import INTERRUPTED
@@ -34,12 +34,7 @@ from coordq.interfaces.cli.views.table import on_terminal, print_text
 if TYPE_CHECKING:
     from coordq._sync.client import Client
 
-PrintLine = Callable[[str], None]
-Process = subprocess.Popen[str]
-
 UPDATE_EVERY_S: Final = 1.0
-DRAIN_S: Final = 5.0
-"""Shorter than in production, because a developer waits."""
 
 
 @click.command("dev", cls=CLICommand)
@@ -62,7 +57,8 @@ def dev_command(
     """Run Redis, a supervisor and a worker for development, with a live view.
 
     The worker reloads when a file changes. TARGETS are the same as for `coordq worker`; the default
-    is ./workers, or else the agents that come with coordq. Press Ctrl-C to end everything.
+    is ./workers, or else the agents that come with coordq. With `coordq[web]` it also serves the
+    dashboard, and prints its link. Press Ctrl-C to end everything.
     """
     found = _find_targets(targets)
     export_consensus_url(cli)
@@ -71,13 +67,15 @@ def dev_command(
     environment = _environment(cli, cli.client)
     command = _worker_command(found, processes=processes, queues=queues)
     with (
-        _running(["supervisor"], environment) as supervisor,
-        _running(command, environment) as worker,
+        running(["supervisor"], environment) as supervisor,
+        running(command, environment) as worker,
+        running_dashboard(environment) as (dashboard, link),
     ):
         print_text(f"coordq dev: {', '.join(found)} on {cli.client.engine.address.shown}", err=True)
+        print_text(f"Dashboard: {link}" if dashboard else link, err=True)
         same = " Give other commands the same --url and --namespace."
         print_text("Ctrl-C ends all." + (same if cli.url or cli.namespace else ""), err=True)
-        code = _watch(worker, supervisor, cli.client)
+        code = _watch(worker, [supervisor, *filter(None, [dashboard])], cli.client)
     raise click.exceptions.Exit(code)
 
 
@@ -110,25 +108,6 @@ def _worker_command(
     return command
 
 
-@contextmanager
-def _running(command: list[str], environment: dict[str, str]) -> Iterator[Process]:
-    """A process of coordq that ends with the block."""
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "coordq", *command],
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,  # the live view would overwrite what handlers print
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="backslashreplace",
-        start_new_session=True,
-    )
-    try:
-        yield process
-    finally:
-        _end(process)
-
-
 def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:
     """The environment for processes that use the same Redis and namespace."""
     chosen = {"COORDQ_NAMESPACE": client.namespace, "PYTHONUNBUFFERED": "1"}
@@ -137,30 +116,19 @@ def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:
     return settings.environment(**chosen)
 
 
-def _end(process: Process) -> None:
-    for number, timeout_s in ((signal.SIGTERM, DRAIN_S + 1), (signal.SIGTERM, 3.0)):
-        with suppress(ProcessLookupError):
-            process.send_signal(number)
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(timeout_s)
-            return
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-    process.wait()
-
-
-def _watch(worker: Process, supervisor: Process, client: Client) -> int:
+def _watch(worker: Process, others: list[Process], client: Client) -> int:
     """Print the output of the processes, with a live view on a terminal. Returns the exit code.
 
-    Ends with the worker. It does not end with the supervisor, because tasks run without it.
+    Ends with the worker. It does not end with the others, because tasks run without them.
     """
     try:
         if on_terminal():
-            _watch_dashboard(worker, supervisor, client)
+            _watch_live(worker, others, client)
         else:
             print_line = partial(print_text, err=True)
-            BackgroundTasks.start_thread(_relay, supervisor, print_line)
-            _relay(worker, print_line)
+            for process in others:
+                BackgroundTasks.start_thread(relay, process, print_line)
+            relay(worker, print_line)
     except KeyboardInterrupt:
         return INTERRUPTED
     code = worker.poll()
@@ -169,7 +137,7 @@ def _watch(worker: Process, supervisor: Process, client: Client) -> int:
     return 0
 
 
-def _watch_dashboard(worker: Process, supervisor: Process, client: Client) -> None:
+def _watch_live(worker: Process, others: list[Process], client: Client) -> None:
     from rich.live import Live
 
     from coordq.interfaces.cli.views.console import EscapingConsole
@@ -179,16 +147,9 @@ def _watch_dashboard(worker: Process, supervisor: Process, client: Client) -> No
     print_above = partial(screen.print, markup=False, soft_wrap=True)
     with keys_pressed() as key, Live(dashboard.draw(), console=screen, auto_refresh=False) as live:
         threads = [
-            BackgroundTasks.start_thread(_relay, one, print_above) for one in (worker, supervisor)
+            BackgroundTasks.start_thread(relay, one, print_above) for one in (worker, *others)
         ]
         while worker.poll() is None and key(UPDATE_EVERY_S) not in QUIT_KEYS:
             live.update(dashboard.draw(), refresh=True)
     if worker.poll() is not None:
         threads[0].join(1.0)
-
-
-def _relay(process: Process, print_line: PrintLine) -> None:
-    """Print the lines of a process until it ends."""
-    assert process.stdout is not None
-    for line in process.stdout:
-        print_line(printable(line.rstrip("\n"), keep="\t"))

@@ -1,0 +1,82 @@
+"""Runs other commands of coordq beside `coordq dev` and `coordq demo`.
+
+They run in sessions of their own, so that Ctrl-C only reaches this process, which then ends them.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from coordq.base.json_fields import parse_object
+from coordq.base.terminal import printable
+
+Process = subprocess.Popen[str]
+
+DRAIN_S: Final = 5.0
+"""Shorter than in production, because a developer waits."""
+
+
+@contextmanager
+def running(command: list[str], environment: dict[str, str]) -> Iterator[Process]:
+    """A process of coordq that ends with the block."""
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", "coordq", *command],
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,  # the live view would overwrite what handlers print
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="backslashreplace",
+        start_new_session=True,
+    )
+    try:
+        yield process
+    finally:
+        _end(process)
+
+
+@contextmanager
+def running_dashboard(
+    environment: dict[str, str], *options: str
+) -> Iterator[tuple[Process | None, str]]:
+    """`coordq dashboard` and its link, on its usual port or else on a free one.
+
+    If it does not start, as without the extra `web`, this yields None and the reason.
+    """
+    reason = "The dashboard did not start. Run `coordq dashboard` to see why."
+    for port in ([], ["--port", "0"]):
+        with running(["dashboard", "--json", *options, *port], environment) as process:
+            assert process.stdout is not None
+            for said in map(parse_object, process.stdout):
+                if "url" in said:
+                    yield process, said["url"]
+                    return
+                reason = said.get("error", {}).get("message", reason)
+            process.stdout.close()
+    yield None, reason
+
+
+def relay(process: Process, print_line: Callable[[str], None]) -> None:
+    """Print the lines of a process until it ends."""
+    assert process.stdout is not None
+    with process.stdout:
+        for line in process.stdout:
+            print_line(printable(line.rstrip("\n"), keep="\t"))
+
+
+def _end(process: Process) -> None:
+    for number, timeout_s in ((signal.SIGTERM, DRAIN_S + 1), (signal.SIGTERM, 3.0)):
+        with suppress(ProcessLookupError):
+            process.send_signal(number)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(timeout_s)
+            return
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
