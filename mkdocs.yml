@@ -91,9 +91,10 @@ nav:
       - production/managed-redis.md
       - production/workers.md
       - production/deploying.md
-      - production/dashboard-mounting.md
       - production/upgrading.md
       - production/logging.md
+      - production/dashboard.md
+      - production/dashboard-mounting.md
       - production/metrics.md
       - production/tracing.md
       - production/troubleshooting.md
