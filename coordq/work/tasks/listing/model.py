@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import cache
+from functools import lru_cache
 from typing import Final, NamedTuple, TypedDict, Unpack
 
-from coordq.base.json_fields import JSONFields
+from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_is_text
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidInput
@@ -25,7 +25,8 @@ from coordq.work.tasks.stored_error import MESSAGE_MAX
 
 NEVER_MS: Final = 2**53
 NAMES_MAX: Final = 10
-_VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,][0-9a-f]+\b)*")
+_ZEROS: Final = "".join("0" if chr(code).isdigit() else chr(code) for code in range(128))
+_VARIABLE: Final = re.compile(r"\b(?:[0-9a-f]{8,}\b|[^\W\d]*\d\w*)(?:[-.:,](?:\d\w*|[0-9a-f]+\b))*")
 
 
 class Filters(TypedDict, total=False):
@@ -92,7 +93,7 @@ def select_dead_letters(
     return replace(select(TaskState.FAILED, **filters), error=error, group=group)
 
 
-class Row(NamedTuple):
+class ScanRow(NamedTuple):
     """A task that a scan has found."""
 
     id: str
@@ -145,15 +146,19 @@ class ErrorGroup(JSONFields):
 
 def group_key(kind: str, message: str) -> str:
     """The key of an error's group: words with a digit, and long hexadecimal ones, are ignored."""
-    return _digest(f"{kind}\n{_VARIABLE.sub('#', message[:MESSAGE_MAX])}")
+    return _key_of_pattern(kind[:MESSAGE_MAX], message[:MESSAGE_MAX].translate(_ZEROS))
 
 
-def group_errors(rows: Iterable[Row]) -> list[ErrorGroup]:
+@lru_cache(maxsize=256)
+def _key_of_pattern(kind: str, message: str) -> str:
+    return _digest(f"{kind}\n{_VARIABLE.sub('#', message)}")
+
+
+def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     """Groups rows that have their errors, the largest group first."""
-    members: dict[str, list[Row]] = defaultdict(list)
-    key_of = cache(group_key)
+    members: dict[str, list[ScanRow]] = defaultdict(list)
     for row in sorted(rows, key=lambda row: -row.since_ms):
-        members[key_of(*row.error)].append(row)
+        members[group_key(*row.error)].append(row)
     groups = []
     for key, own in members.items():
         names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))
@@ -178,7 +183,7 @@ def read_cursor(cursor: object, search: str) -> dict[str, str]:
     """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
     if isinstance(cursor, str) and cursor[:12] == _digest(search + cursor[12:]):
         with suppress(*READ_ERRORS):
-            positions = json.loads(base64.urlsafe_b64decode(cursor[12:] + "=="))
+            positions = read_json(base64.urlsafe_b64decode(cursor[12:] + "=="))
             return {source: str(position) for source, position in positions.items()}
     raise InvalidInput(
         "The cursor is not one of this list. Pass the cursor of the previous page with the same "
