@@ -185,6 +185,7 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
         raise InvalidSetting(
             f"Cannot listen on {host}:{port}: {error.strerror}. Choose another --host or --port."
         ) from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each body waits for 40 ms
     address, port = listener.getsockname()[:2]
     if not rules.tokens and (rules.allowed_hosts or not ip_address(address).is_loopback):
         listener.close()

@@ -1,67 +1,71 @@
 --[[
-tasks/list_tenants: returns tenants with their weights, started tasks and backlogs.
+tasks/list_tenants: returns some tenants with their weights and started tasks, and their backlogs in some queues.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  cursor    "0", then what the page before returned
-ARGV[2]  tenant    only this one; "" for all, a page a call
+ARGV[2]  tenant    only this one; "" for all
 
 Returns  {cursor, tenant, weight, started, backlog, weights, ...}
-         cursor   of the next page, "0" after the last; a tenant may be on two pages
-         started  tasks started since it was first seen
+         cursor   of the next page, "0" after the last. If it has a space, that page has the same tenants with further
+                  queues: add it to this one. Otherwise a tenant that is on a second page is counted anew there
+         started  tasks started since it was first seen; 0 on the pages that are added
          backlog  entries in its ready lists, including outdated ones
          weights  {queue, weight, ...} where another weight counts
+
+The budget of commands is checked after each page of SSCAN, so it can be exceeded by the ready lists of those queues.
 ]]
 --- @include lib/clock
 --- @include lib/queue
 --- @include lib/ready_lists
-local PAGE = 200
+local TENANTS, QUEUES, budget, fairness = 200, 10, 300, get_fairness()
+local tenant_cursor, queue_cursor = string.match(ARGV[1], '^(%d+) ?(%d*)$')
 
-local function fair_list_keys()
-  local keys = {}
-  for _, queue in ipairs(redis.call('SMEMBERS', KEYS[1] .. 'queues')) do
-    for _, key in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
-      if string.sub(key, -1) == '~' then keys[#keys + 1] = KEYS[1] .. 'ready:' .. queue .. ':' .. key end
+local function call(...)
+  budget = budget - 1
+  return redis.call(...)
+end
+
+local page = ARGV[2] == '' and call('HSCAN', KEYS[1] .. 'tenants', tenant_cursor, 'COUNT', TENANTS)
+  or { '0', { ARGV[2], call('HGET', KEYS[1] .. 'tenants', ARGV[2]) } }
+local names, backlogs, weights = {}, {}, {}
+for i = 1, #page[2], 2 do
+  if page[2][i + 1] then names[#names + 1], backlogs[#names + 1], weights[#names + 1] = page[2][i], 0, {} end
+end
+if #names == 0 then return { page[1] } end
+
+local function format_weight(text) return fairness.format_pass(1 / fairness.stride_for(text)) end
+
+local function add_queue(queue)
+  for i, weight in ipairs(call('HMGET', KEYS[1] .. 'weights:' .. queue, unpack(names))) do
+    local own = weights[i]
+    if weight then own[#own + 1], own[#own + 2] = queue, format_weight(weight) end
+  end
+  for _, list in ipairs(call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
+    if string.sub(list, -1) == '~' then
+      local suffix = queue .. ':' .. list
+      budget = budget - #names / 20 -- a command with many names costs as much as several
+      for i, has_tasks in ipairs(call('ZMSCORE', KEYS[1] .. 'fair:' .. suffix, unpack(names))) do
+        if has_tasks then backlogs[i] = backlogs[i] + call('LLEN', KEYS[1] .. 'ready:' .. suffix .. names[i]) end
+      end
     end
   end
-  return keys
+  budget = budget - #names / 20
 end
 
--- Returns the queues where some tenant has a weight of its own.
-local function find_queues_with_weights()
-  local found = {}
-  for _, queue in ipairs(redis.call('SMEMBERS', KEYS[1] .. 'queues')) do
-    if redis.call('EXISTS', KEYS[1] .. 'weights:' .. queue) == 1 then found[#found + 1] = queue end
-  end
-  return found
-end
+local started = queue_cursor == '' and call('HMGET', KEYS[1] .. 'tenant-starts', unpack(names)) or {}
+repeat
+  local queues = call('SSCAN', KEYS[1] .. 'queues', queue_cursor == '' and '0' or queue_cursor, 'COUNT', QUEUES)
+  for _, queue in ipairs(queues[2]) do add_queue(queue) end
+  queue_cursor = queues[1]
+until queue_cursor == '0' or budget <= 0
 
-local queues_with_weights, fairness = find_queues_with_weights(), get_fairness()
-
-local function queue_weights_of(tenant)
-  local own = {}
-  for _, queue in ipairs(queues_with_weights) do
-    local weight = redis.call('HGET', KEYS[1] .. 'weights:' .. queue, tenant)
-    if weight then own[#own + 1], own[#own + 2] = queue, fairness.format_pass(1 / fairness.stride_for(weight)) end
-  end
-  return own
-end
-
-local cursor, flat = '0', { ARGV[2], redis.call('HGET', KEYS[1] .. 'tenants', ARGV[2]) }
-if ARGV[2] == '' then
-  local page = redis.call('HSCAN', KEYS[1] .. 'tenants', ARGV[1], 'COUNT', PAGE)
-  cursor, flat = page[1], page[2]
-end
-local reply, fair_keys = { cursor }, fair_list_keys()
-for i = 1, #flat, 2 do
-  if flat[i + 1] then
-    local backlog = 0
-    for _, key in ipairs(fair_keys) do backlog = backlog + redis.call('LLEN', key .. flat[i]) end
+local reply = { queue_cursor == '0' and page[1] or tenant_cursor .. ' ' .. queue_cursor }
+for i, name in ipairs(names) do
+  if started[i] ~= nil or backlogs[i] > 0 or #weights[i] > 0 then
     local at = #reply
-    reply[at + 1], reply[at + 2] = flat[i], fairness.format_pass(1 / fairness.stride_for(flat[i + 1]))
-    reply[at + 3] = redis.call('HGET', KEYS[1] .. 'tenant-starts', flat[i]) or '0'
-    reply[at + 4] = backlog
-    reply[at + 5] = queue_weights_of(flat[i])
+    reply[at + 1], reply[at + 2], reply[at + 3] = name, format_weight(page[2][2 * i]), started[i] or '0'
+    reply[at + 4], reply[at + 5] = backlogs[i], weights[i]
   end
 end
 return reply

@@ -151,7 +151,10 @@ class DashboardMeter:
         self, server: BenchmarkServer, browser: httpx.Client, workers: HeartbeatSender
     ) -> None:
         self._server, self._browser, self._workers = server, browser, workers
-        self._scripts = {scripts.load(name).sha: name for name in scripts.names()}
+        self._scripts = {
+            server.raw.command("SCRIPT", "LOAD", scripts.load(name).source).decode(): name
+            for name in scripts.names()
+        }
 
     def _reset(self) -> None:
         """Empties the dashboard's cache, as each action does, and Redis's log of slow calls."""

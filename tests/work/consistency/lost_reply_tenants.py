@@ -10,6 +10,7 @@ from coordq.work.tasks.queues import calls
 from coordq.work.tasks.tenants import calls as tenant_calls
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.shard_client import ShardClient, claim_request, task_requests
+from tests.work.tasks.tenants.found import find_tenant
 
 
 def passes(shard: ShardClient) -> dict[str, float]:
@@ -28,7 +29,7 @@ def claim_from_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(claimed: Any) -> None:
         assert [each.spec.tenant for each in claimed.claims] == ["a", "a", "b", "a"]
         assert passes(shard) == {"a": before["a"] + 3, "b": before["b"] + 1}
-        assert shard.run(tenant_calls.get_tenant(0, "a")).started == 3
+        assert find_tenant(shard, "a").started == 3
 
     return claim.claim(0, claim_request(4)), check
 
@@ -56,7 +57,7 @@ def set_tenant_weight_for_a_queue(shard: ShardClient) -> tuple[Call[Any], Check]
 
     def check(_: Any) -> None:
         assert passes(shard) == {"a": before["a"], "b": (before["a"] + before["b"]) / 2}
-        assert shard.run(tenant_calls.get_tenant(0, "b")).queues == {"default": 2}
+        assert find_tenant(shard, "b").queues == {"default": 2}
 
     return tenant_calls.set_tenant_weight(0, "b", 2, queue="default"), check
 
@@ -67,7 +68,7 @@ def delete_tenant(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(tenant_calls.set_tenant_weight(0, "a", 3))
 
     def check(_: Any) -> None:
-        assert shard.run(tenant_calls.get_tenant(0, "a")) is None
+        assert find_tenant(shard, "a") is None
 
     return tenant_calls.delete_tenant(0, "a"), check
 

@@ -38,7 +38,7 @@ class TenantPage:
 
     tenants: tuple[TenantView, ...]
     cursor: str
-    """Where the next page begins; "0": there is none."""
+    """Where the next page begins; "0": there is none. With a space, that page adds to this one."""
 
 
 def check_weight(weight: object) -> float:
@@ -71,19 +71,9 @@ def _read(reply: Any) -> TenantPage:
     return TenantPage(tuple(found), cursor.decode())
 
 
-def list_tenants(shard: int, cursor: str = "0") -> Call[TenantPage]:
-    """List some tenants of a shard; a tenant may be on two pages."""
-    return Call("tasks/list_tenants", shard, (cursor, ""), _read)
-
-
-def get_tenant(shard: int, name: str) -> Call[TenantView | None]:
-    """Read one tenant from a shard, or None. Raises InvalidInput (invalid-name)."""
-
-    def read(reply: Any) -> TenantView | None:
-        found = _read(reply).tenants
-        return found[0] if found else None
-
-    return Call("tasks/list_tenants", shard, ("0", check_name("tenant", name)), read)
+def list_tenants(shard: int, cursor: str = "0", *, name: str = "") -> Call[TenantPage]:
+    """List some tenants of a shard, or only `name`, with their backlogs in some queues."""
+    return Call("tasks/list_tenants", shard, (cursor, name), _read)
 
 
 def set_tenant_weight(shard: int, name: str, weight: float, *, queue: str = "") -> Call[bool]:
@@ -117,11 +107,11 @@ def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:
     merged: dict[str, TenantView] = {}
     for part in parts:
         known = merged.get(part.name)
-        merged[part.name] = part if known is None else _add(known, part)
+        merged[part.name] = part if known is None else add_parts(known, part)
     return [merged[name] for name in sorted(merged)]
 
 
-def _add(known: TenantView, part: TenantView) -> TenantView:
-    return replace(
-        known, started=known.started + part.started, backlog=known.backlog + part.backlog
-    )
+def add_parts(known: TenantView, part: TenantView) -> TenantView:
+    """Add what another shard, or a further page, knows of a tenant."""
+    started, backlog = known.started + part.started, known.backlog + part.backlog
+    return replace(known, started=started, backlog=backlog, queues={**part.queues, **known.queues})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import coordq
-from coordq.work.tasks.tenants.calls import TenantView
+from coordq.work.tasks.tenants.calls import TenantView, list_tenants
 from tests.raising import raises_code
 
 
@@ -88,3 +88,22 @@ def test_the_views_of_shards_are_merged() -> None:
     parts = [TenantView("b", 1, 1, 1), TenantView("a", 3, 10, 2), TenantView("a", 3, 5, 4)]
 
     assert merge_tenants(parts) == [TenantView("a", 3, 15, 6), TenantView("b", 1, 1, 1)]
+
+
+def test_many_queues_are_added_up_over_several_calls(client: coordq.Client) -> None:
+    """The dashboard asks every few seconds, so one call must not read all queues."""
+    queues = [f"queue-{number}" for number in range(300)]
+    for queue in queues:
+        client.tasks.enqueue("job", queue=queue, tenant="acme")
+    client.tasks.enqueue("job", queue="queue-7", tenant="globex")
+    for queue in queues[::50]:
+        client.tenants.set_weight("acme", 2, queue=queue)
+
+    first_page = client.engine.run(list_tenants(0))
+
+    assert sum(view.backlog for view in first_page.tenants) < 150
+    acme = TenantView("acme", 1, started=0, backlog=300, queues=dict.fromkeys(queues[::50], 2))
+    assert client.tenants.list() == [acme, TenantView("globex", 1, started=0, backlog=1)]
+    assert client.tenants.get("acme") == acme
+    with raises_code("invalid-name"):
+        client.tenants.get("")

@@ -11,6 +11,7 @@ from coordq.work.tasks.queues.calls import Queue
 from coordq.work.tasks.tenants import calls
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.tenants.found import find_tenant
 from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 from tests.work.tasks.test_priority import MINUTE_MS
 from tests.work.tasks.test_priority import enqueue_aged as enqueue_with_priority
@@ -140,7 +141,7 @@ def test_weights_and_counts_are_kept(shard: ShardClient) -> None:
     set_weights(shard, a=4)
     shard.claim_only()
 
-    assert shard.run(calls.get_tenant(0, "a")) == calls.TenantView("a", 4, started=1, backlog=1)
+    assert find_tenant(shard, "a") == calls.TenantView("a", 4, started=1, backlog=1)
     assert shard.details(enqueue_for(shard, "a")[0]).tenant_position is None
 
 

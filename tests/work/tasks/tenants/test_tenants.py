@@ -13,6 +13,7 @@ from coordq.work.tasks.tenants import calls
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.listed import listed
+from tests.work.tasks.tenants.found import find_tenant
 from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 
 BAD_WEIGHTS = [0, -1, 0.0009, 1001, float("nan"), float("inf"), True, "3", None]
@@ -33,8 +34,8 @@ def test_a_tenant_has_weight_count_and_backlog(shard: ShardClient) -> None:
     page = shard.run(calls.list_tenants(0))
 
     assert page.tenants == (calls.TenantView("a", 2, started=2, backlog=7),)
-    assert shard.run(calls.get_tenant(0, "a")) == page.tenants[0]
-    assert shard.run(calls.get_tenant(0, "nobody")) is None
+    assert find_tenant(shard, "a") == page.tenants[0]
+    assert find_tenant(shard, "nobody") is None
 
 
 def test_a_thousand_tenants_are_listed_page_by_page(shard: ShardClient) -> None:
@@ -60,11 +61,11 @@ def test_a_deleted_tenant_has_the_default_weight(shard: ShardClient) -> None:
     shard.claim_only()
 
     assert shard.run(calls.delete_tenant(0, "a"))
-    assert shard.run(calls.get_tenant(0, "a")) == calls.TenantView("a", 1, started=0, backlog=2)
+    assert find_tenant(shard, "a") == calls.TenantView("a", 1, started=0, backlog=2)
 
     shard.claim(2)
     assert shard.run(calls.delete_tenant(0, "a"))
-    assert shard.run(calls.get_tenant(0, "a")) is None
+    assert find_tenant(shard, "a") is None
     assert not shard.run(calls.delete_tenant(0, "a"))
 
 
@@ -145,11 +146,11 @@ def test_a_weight_for_a_queue_takes_effect_at_once(shard: ShardClient) -> None:
 def test_deleting_a_tenant_deletes_all_its_weights(shard: ShardClient) -> None:
     """Those for single queues, too."""
     shard.run(calls.set_tenant_weight(0, "a", 5, queue="mail"))
-    assert shard.run(calls.get_tenant(0, "a")) == calls.TenantView("a", 1, 0, 0, {"mail": 5})
+    assert find_tenant(shard, "a") == calls.TenantView("a", 1, 0, 0, {"mail": 5})
 
     assert shard.run(calls.delete_tenant(0, "a"))
 
-    assert shard.run(calls.get_tenant(0, "a")) is None
+    assert find_tenant(shard, "a") is None
     assert shard.execute("EXISTS", shard.key("weights:mail")) == 0
 
 
@@ -172,7 +173,6 @@ def test_an_invalid_tenant_is_refused(name: Any) -> None:
         lambda: DEFAULTS.merge(tenant=name),
         lambda: calls.set_tenant_weight(0, name, 1),
         lambda: calls.delete_tenant(0, name),
-        lambda: calls.get_tenant(0, name),
     ):
         with raises_code("invalid-name") as caught:
             attempt()

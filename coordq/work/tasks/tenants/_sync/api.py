@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import builtins
 
+from coordq.base.names import check_name
 from coordq.engine._sync.api_base import APIBase
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
@@ -16,13 +17,18 @@ class TenantsAPI(APIBase):
 
     def list(self) -> builtins.list[TenantView]:
         """Returns all tenants that ever had a task or a weight, by name."""
+        return self._read_tenants()
+
+    def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
             found: dict[str, TenantView] = {}
             cursor = "0"
             while True:
-                page = self._engine.run(calls.list_tenants(shard, cursor))
-                found |= {view.name: view for view in page.tenants}
+                page = self._engine.run(calls.list_tenants(shard, cursor, name=name))
+                for view in page.tenants:
+                    known = found.get(view.name) if " " in cursor else None
+                    found[view.name] = calls.add_parts(known, view) if known else view
                 cursor = page.cursor
                 if cursor == "0":
                     break
@@ -31,13 +37,9 @@ class TenantsAPI(APIBase):
 
     def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
-        parts: list[TenantView] = []
-        for shard in range(self._shards):
-            part = self._engine.run(calls.get_tenant(shard, name))
-            parts += [part] if part is not None else []
-        if not parts:
-            raise _unknown(name)
-        return calls.merge_tenants(parts)[0]
+        if found := self._read_tenants(check_name("tenant", name)):
+            return found[0]
+        raise _unknown(name)
 
     def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
         """Sets the share of a tenant relative to others: 0.001 to 1000. Default: 1.
