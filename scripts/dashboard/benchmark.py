@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle, islice
+from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
@@ -35,6 +36,7 @@ from benchmarks.swarm import ZONES, take_info
 from coordq.base import clock
 from coordq.engine import scripts
 from coordq.engine.call import chunks
+from coordq.interfaces.cli.demo.flow import audit_flow
 from coordq.interfaces.dashboard.pages import NAVIGATION, PAGES
 from coordq.work.tasks.calls.claim import ClaimRequest, claim, join_routes
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
@@ -51,6 +53,8 @@ UPDATE_S: Final = 2.0
 """As in dashboard.js."""
 NAMES, TENANTS, ERRORS, BATCH = 5, 10, 20, 100
 WAIT_S: Final = 300
+FLOW_FILES: Final = 1_700
+"""With these, the demo's flow has about 5,000 steps."""
 
 
 class HeartbeatSender:
@@ -112,7 +116,22 @@ def _body(state: str, order: int) -> bytes:
     return json.dumps(error if state == "failed" else order, separators=(",", ":")).encode()
 
 
-def addresses(client: coordq.Client) -> list[str]:
+def add_other_things(client: coordq.Client) -> dict[str, list[str]]:
+    """Adds the demo's flow, a session and a plan. Returns the queries of their pages."""
+    flow = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(FLOW_FILES)]))
+    session = client.sessions.open("review", participants={"bob": "critic"}, agent="ada")
+    with client.plans.open("release", me="ada") as plan:
+        for at in range(BATCH):
+            session.say(f"Turn {at}")
+            plan.add(f"item-{at}", title=f"Item {at}")
+    return {
+        "/flows/show": [f"id={flow.id}"],
+        "/agents/session": [f"id={session.id}"],
+        "/plans/show": ["name=release"],
+    }
+
+
+def addresses(client: coordq.Client, more: dict[str, list[str]]) -> list[str]:
     """Every page: with typical filters, and with an id if it needs one."""
     ready = client.tasks.list(state="ready", limit=1)[0].id
     failed = client.dead_letters.list(limit=1)[0].id
@@ -126,6 +145,10 @@ def addresses(client: coordq.Client) -> list[str]:
         "/tasks/json": [f"id={failed}"],
         "/tasks/output": [f"id={failed}"],
         "/dead-letters": ["", f"group={group}", "error=order+777", "since=1h"],
+        "/workers": ["", "zone=zone-7"],
+        "/agents": ["", *(f"view={one}" for one in ("topology", "breakers", "topics", "sessions"))],
+        "/plans": ["", "view=memory", "view=consensus"],
+        **more,
     }
     return [
         f"{page.path}?{query}".rstrip("?")
@@ -269,7 +292,7 @@ def run(options: argparse.Namespace) -> tuple[str, list[Figure]]:
             workers = HeartbeatSender(client, info, options.workers)
             workers.send_if_due()
             fill(client, options)
-            stats, pages = client.stats(), addresses(client)
+            stats, pages = client.stats(), addresses(client, add_other_things(client))
             dashboard = processes.coordq("dashboard", server.url, "dashboard", "--port", "0")
             link = wait_until(
                 lambda: re.search(r"(http://\S+)/\?\S+\n", dashboard.log_tail()), "a link"

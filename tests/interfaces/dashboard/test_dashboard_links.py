@@ -77,7 +77,8 @@ def test_dev_runs_without_the_extra(tmp_path: Path, url: str, without_extra: str
         "--url",
         url,
     )
-    with Command(tmp_path, *words, ready_text="serves:") as dev:
+    with Command(tmp_path, *words, ready_text="Ctrl-C ends all") as dev:
+        dev.wait_for("serves:")
         assert dev.stop() == 130
 
     (line,) = [line for line in dev.log().splitlines() if "dashboard" in line.lower()]
