@@ -119,7 +119,7 @@ def _body(state: str, order: int) -> bytes:
 def add_other_things(client: coordq.Client) -> dict[str, list[str]]:
     """Adds the demo's flow, a session and a plan. Returns the queries of their pages."""
     flow = client.flows.run(audit_flow([Path(f"{at}.py") for at in range(FLOW_FILES)]))
-    session = client.sessions.open("review", participants={"bob": "critic"}, agent="ada")
+    session = client.sessions.open("review", agent="ada")
     with client.plans.open("release", me="ada") as plan:
         for at in range(BATCH):
             session.say(f"Turn {at}")
