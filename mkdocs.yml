@@ -95,6 +95,7 @@ nav:
       - production/upgrading.md
       - production/logging.md
       - production/dashboard.md
+      - production/dashboard-mounting.md
       - production/metrics.md
       - production/tracing.md
       - production/troubleshooting.md

@@ -17,6 +17,7 @@ PROGRAMS: Final = {
     "failover": "chaos.drills.failover",
     "partition": "chaos.drills.partition",
     "screenshots": "dashboard.screenshots",
+    "bench-dashboard": "dashboard.benchmark",
     "swarm": "benchmarks.swarm",
     "compare-rq": "benchmarks.comparisons.compare_rq",
     "evaluate-routes": "benchmarks.routes.evaluate_routes",
