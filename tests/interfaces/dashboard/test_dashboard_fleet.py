@@ -55,7 +55,7 @@ def test_a_worker_appears_and_is_drained(client: Client, tab: Tab) -> None:
         expect(tab.content).to_contain_text("No supervisor leads.")
         expect(tab.content).to_contain_text("a migration")
 
-        tab.button("Drain shop-1").click()
+        tab.button(f"Drain {client.workers.list()[0].name}").click()
         tab.button("Drain the worker").click()
 
         assert worker.wait(60) == 0
