@@ -91,6 +91,18 @@ def test_every_page_is_accessible_in_all_looks(addresses: list[str], shop_tab: T
             shop_tab.check_all_looks()
 
 
+@pytest.mark.long
+def test_updates_keep_every_field(addresses: list[str], shop_tab: Tab) -> None:
+    """A field that an update replaces loses its text and the focus."""
+    for address in one_of_each_page(addresses):
+        shop_tab.open(address)
+        fields = shop_tab.content.locator("input:visible").element_handles()
+        if fields:
+            shop_tab.content.evaluate("content => content.dataset.version = 'old'")
+            expect(shop_tab.content).not_to_have_attribute("data-version", "old")
+            assert all(field.evaluate("field => field.isConnected") for field in fields), address
+
+
 def test_a_question_is_accessible(shop_tab: Tab) -> None:
     """The dialog has colours and a width of its own."""
     shop_tab.open("/queues")
