@@ -10,6 +10,7 @@ from urllib.parse import quote, urlencode
 
 from markupsafe import Markup, escape
 
+from coordq.base.names import check_choice
 from coordq.errors import CoordqError, InvalidInput, RedisUnreachable
 
 if TYPE_CHECKING:
@@ -80,6 +81,11 @@ class Visit:
             raise
         except CoordqError as error:
             return error
+
+    def view(self, views: Mapping[str, Callable[[Visit], Context]]) -> Context:
+        """Reads the tab that the parameter `view` names, by default the first."""
+        name = check_choice("view", self.params["view"] or next(iter(views)), views)
+        return {"view": name, "found": self.attempt(views[name], self)}
 
     def slice(self, rows: Sequence[T], parameter: str = "start") -> Slice[T]:
         """Returns the rows from the position that a parameter gives."""

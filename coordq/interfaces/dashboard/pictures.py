@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from coordq.fleet.topology.model import Topology
+from coordq.interfaces.dashboard.page import Context
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 from coordq.work.flows.render.layout import CHARACTER, MARGIN, Position, lay_out
 from coordq.work.flows.render.svg import curve, place_labels
-
-if TYPE_CHECKING:
-    from coordq.fleet.topology.model import Topology
-    from coordq.interfaces.dashboard.page import Context
 
 STEPS_MAX: Final = 300
 AGENTS_MAX: Final = 40
@@ -26,8 +24,6 @@ AROUND_TEXT: Final = 48
 def draw_flow(graph: Graph) -> Context | None:
     """Returns the picture of a flow, with one box for similar steps; None if it is too large."""
     folded = graph.folded()
-    if len(folded.nodes) > STEPS_MAX:
-        folded = graph.folded(2)
     return _layers(folded) if len(folded.nodes) <= STEPS_MAX else None
 
 

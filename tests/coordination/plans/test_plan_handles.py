@@ -8,7 +8,7 @@ import pytest
 
 import coordq
 from coordq import Plan
-from coordq.errors import Conflict
+from coordq.errors import Conflict, InvalidInput, NotFound
 
 
 @pytest.fixture
@@ -29,9 +29,9 @@ def test_a_copy_refuses_edits_and_receives_none(client: coordq.Client) -> None:
         plan.add("c")
 
     assert copy.ids() == ["a", "b"]
-    with pytest.raises(coordq.InvalidInput, match="it is a copy"):
+    with pytest.raises(InvalidInput, match="it is a copy"):
         copy.add("d")
-    with pytest.raises(coordq.NotFound):
+    with pytest.raises(NotFound):
         client.plans.get("other")
     assert [one.name for one in client.plans.list()] == ["p"]
 

@@ -8,6 +8,7 @@ import pytest
 
 import coordq
 from coordq import Client, Flow
+from coordq.errors import FlowFailed
 from coordq.interfaces.cli.demo.flow import audit_flow
 from coordq.testing import InProcessWorker
 from tests.interfaces.dashboard.browsing import Tab, expect
@@ -59,11 +60,11 @@ def test_similar_steps_share_a_box(client: Client, tab: Tab, files: int) -> None
     tab.open(f"/flows/show?id={handle.id}")
     expect(tab.page.locator(".box")).to_have_count(5)
 
-    tab.follow(tab.link(f"audit_file: {files:,} ready"))
+    tab.follow(tab.content.get_by_role("link", name="audit_file: "))
     tab.follow(tab.link("Next"))
 
     expect(tab.content).to_contain_text(f"51 to {min(files, 100)} of {files:,} steps")
-    expect(tab.rows("Steps").filter(has_not_text="ready")).to_have_count(0)
+    expect(tab.rows("Steps").filter(has_not_text="audit_file")).to_have_count(0)
     tab.follow(tab.link("Show all steps"))
     tab.page.get_by_label("Step or task contains").fill("REPORT")
     tab.follow(tab.button("Filter"))
@@ -107,7 +108,7 @@ def test_hostile_text_in_a_flow(client: Client, tab: Tab, kind: str) -> None:
     flow.task(name, key="second", after=first, when="tag == '</text><b class=evil>'")
     cancelled, failed = client.flows.run(flow), client.flows.run(flow)
     cancelled.cancel(text[:1000])
-    with InProcessWorker(client, agent, drain_timeout=0), pytest.raises(coordq.FlowFailed):
+    with InProcessWorker(client, agent, drain_timeout=0), pytest.raises(FlowFailed):
         failed.result(60)
 
     check_pages(tab, "/flows", *(f"/flows/show?id={one.id}" for one in (cancelled, failed)))

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordq.base.names import check_choice
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
 
 
 def _registry(visit: Visit) -> Context:
-    wanted = visit.params["q"].strip().casefold()
-    found = [
-        one
-        for one in visit.shared(visit.client.agents.list)
-        if wanted in " ".join((one.name, one.role, *one.capabilities, *one.tasks)).casefold()
-    ]
-    return {"agents": visit.slice(found)}
+    wanted, agents = visit.params["q"].strip().casefold(), visit.shared(visit.client.agents.list)
+    texts = ((one, " ".join((one.name, one.role, *one.capabilities, *one.tasks))) for one in agents)
+    return {"agents": visit.slice([one for one, text in texts if wanted in text.casefold()])}
 
 
 def _topology(visit: Visit) -> Context:
@@ -49,18 +44,9 @@ def _sessions(visit: Visit) -> Context:
     return {"sessions": visit.slice_of(visit.client.sessions.list)}
 
 
-_VIEWS: Final = {
-    "registry": _registry,
-    "topology": _topology,
-    "breakers": _breakers,
-    "topics": _topics,
-    "sessions": _sessions,
-}
-
-
 def _agents(visit: Visit) -> Context:
-    view = check_choice("view", visit.params["view"] or "registry", _VIEWS)
-    return {"view": view, "found": visit.attempt(_VIEWS[view], visit)}
+    views = {"registry": _registry, "topology": _topology, "breakers": _breakers}
+    return visit.view(views | {"topics": _topics, "sessions": _sessions})
 
 
 def _session(visit: Visit) -> Context:

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from coordq._sync.client import Client
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pictures import draw_flow
 from coordq.work.flows.api import STATES
 from coordq.work.flows.render.graph import graph_of_view
 from coordq.work.flows.status.causes import causing_steps
-
-if TYPE_CHECKING:
-    from coordq._sync.client import Client
-    from coordq.work.flows.status.view import FlowView, StepView
-
-HELD: Final = ("suspended", "ready", "scheduled")
-"""If no step runs, a step in one of these states is what the flow waits for."""
+from coordq.work.flows.status.view import FlowView, StepView
 
 
 def _flows(visit: Visit) -> Context:
@@ -55,7 +50,8 @@ def _held_step(flow: FlowView) -> StepView | None:
     """The step that the flow waits for; None if it has ended or a step runs."""
     if flow.ended or any(step.state == "running" for step in flow.steps):
         return None
-    return next((step for state in HELD for step in flow.steps if step.state == state), None)
+    states = ("suspended", "ready", "scheduled")
+    return next((step for state in states for step in flow.steps if step.state == state), None)
 
 
 def _ask_cancel(visit: Visit) -> Question:

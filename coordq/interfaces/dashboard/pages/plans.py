@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordq.base.names import check_choice
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 
 VOTERS_S: Final = 1.5
 """For how long the voters of the consensus store are waited for."""
-COLUMNS: Final = {
-    "todo": ("todo",),
-    "active": (),  # every other status, since a plan may have its own
-    "blocked": ("blocked", "failed"),
-    "done": ("done", "cancelled"),
-}
+COLUMNS: Final = ("todo", "active", "blocked", "done")
+COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "done"}
+"""By the status of an item. A plan may have statuses of its own, which count as active."""
 
 
 def _plans(visit: Visit) -> Context:
@@ -37,18 +33,13 @@ def _consensus(visit: Visit) -> Context:
     return {"status": visit.shared(visit.client.consensus.status, timeout=VOTERS_S)}
 
 
-_VIEWS: Final = {"plans": _plans, "memory": _memory, "consensus": _consensus}
-
-
 def _view(visit: Visit) -> Context:
-    view = check_choice("view", visit.params["view"] or "plans", _VIEWS)
-    return {"view": view, "found": visit.attempt(_VIEWS[view], visit)}
+    return visit.view({"plans": _plans, "memory": _memory, "consensus": _consensus})
 
 
 def _board(visit: Visit) -> Context:
     plan = visit.client.plans.get(visit.params["name"])
-    column_of = {status: name for name, statuses in COLUMNS.items() for status in statuses}
-    items = [(column_of.get(item.status, "active"), item) for item in plan.items()]
+    items = [(COLUMN_OF.get(item.status, "active"), item) for item in plan.items()]
     return {
         "total": len(items),
         "done": sum(item.status == "done" for _, item in items),

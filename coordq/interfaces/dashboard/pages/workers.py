@@ -8,6 +8,8 @@ from typing import Final
 from coordq.interfaces.cli.views.fleet import least_healthy_first
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 
+VERSIONS: Final = ("version", "code_version")
+
 
 def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
@@ -15,19 +17,16 @@ def _workers(visit: Visit) -> Context:
     wanted, found = visit.params["q"].strip().casefold(), []
     for worker in least_healthy_first(fleet.workers):
         info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
-        texts = (info.get(name, "") for name in ("host", "queues", "version", "code_version"))
+        texts = (info.get(name, "") for name in ("host", "queues", *VERSIONS))
         matches = wanted in " ".join(map(str, (worker.name, *texts))).casefold()
         if matches and visit.params["zone"].strip() in {"", worker.zone}:
             found.append((worker, info))
-    versions = Counter(
-        (str(info.get("version", "")), str(info.get("code_version", ""))) for info in infos.values()
-    )
+    versions = Counter(tuple(str(one.get(key, "")) for key in VERSIONS) for one in infos.values())
     zones = sorted(fleet.zones.items(), key=lambda zone: set(zone[1]) == {"healthy"})
+    load = {key: sum(one.get(key, 0) for one in infos.values()) for key in ("running", "slots")}
     return {
         "fleet": fleet,
-        "load": {
-            key: sum(one.get(key, 0) for one in infos.values()) for key in ("running", "slots")
-        },
+        "load": load,
         "workers": visit.slice(found),
         "zones": visit.slice(zones, "zones"),
         "versions": visit.slice(versions.most_common(), "versions"),
