@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import parse_qsl
 
 from markupsafe import Markup
@@ -59,7 +59,7 @@ def create_app(client: Client, *, authorize: Authorize, read_only: bool = False)
         InvalidOption: The client is not one from `coordq.connect`.
 
     """
-    if not isinstance(client, Client):
+    if not isinstance(cast("object", client), Client):
         message = "The dashboard needs a client from `coordq.connect()`, also in async code."
         raise InvalidOption(message, option="client")
     site = _Dashboard(client, authorize, read_only=read_only)
@@ -94,7 +94,7 @@ class _Dashboard:
         user = await user if inspect.isawaitable(user) else user
         if not user:
             return None
-        if not isinstance(user, Caller | str):
+        if not isinstance(cast("object", user), Caller | str):
             message = f"`authorize` returned {user!r:.80}. Return the user's name, or None."
             raise InvalidOption(message, option="authorize")
         caller = Caller(user, can_write=True) if isinstance(user, str) else user

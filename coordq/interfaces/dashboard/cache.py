@@ -7,9 +7,11 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from math import inf
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordq.base.clock import monotonic
+
+KEEP_MAX_S: Final = 5.0
 
 T = TypeVar("T")
 
@@ -32,8 +34,8 @@ class ReadCache:
     ) -> Future[T]:
         """Returns the outcome of `read`, which runs in `executor`, or else in this thread.
 
-        A read that takes longer than `keep_s` is kept for as long as it took, so that no page keeps
-        Redis busy for more than half of the time.
+        A slow read is kept for longer than `keep_s`, so that no page keeps Redis busy for more than
+        a quarter of the time. A very slow one has mostly waited, and is kept for `KEEP_MAX_S`.
         """
         with self._lock:
             now = monotonic()
@@ -49,7 +51,8 @@ class ReadCache:
                 entry.future.set_result(read())
             except Exception as error:  # noqa: BLE001 - raised to those who wait
                 entry.future.set_exception(error)
-            entry.expires_at = monotonic() + max(keep_s, monotonic() - began)
+            pause_s = min(3 * (monotonic() - began), KEEP_MAX_S)
+            entry.expires_at = monotonic() + max(keep_s, pause_s)
 
         if executor is None:
             fill()

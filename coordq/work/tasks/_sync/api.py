@@ -21,15 +21,13 @@ from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, TaskNotFound
 from coordq.work.tasks import arguments
-from coordq.work.tasks._sync import budgets, operations
+from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.dead_letters import calls as dead_letter_calls
-from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
 from coordq.work.tasks.listing._sync.api import TaskListAPI
 from coordq.work.tasks.model import Task
 from coordq.work.tasks.payload import PAYLOAD_MAX
@@ -306,6 +304,9 @@ class TasksAPI(TaskListAPI):
 
     def budgets(self, task_id: str) -> builtins.list[Budget]:
         """Returns the budgets that a task counts against, its own last. Raises TaskNotFound."""
+        with features.loading:
+            from coordq.work.tasks._sync import budgets
+
         return budgets.get_budgets(self._engine, self.get(task_id, load_blobs=False))
 
     def logs(self, task_id: str) -> builtins.list[str]:
@@ -371,10 +372,15 @@ class TasksAPI(TaskListAPI):
         budget: a new cap for the task's budget, in any state of the task. Descendants that a budget
             has stopped are retried too. Raises InvalidOption if the task has no budget of its own.
         """
+        with features.loading:
+            from coordq.work.tasks._sync import budgets
+            from coordq.work.tasks.dead_letters._sync.api import requeue_and_warn
+            from coordq.work.tasks.dead_letters.calls import RETRYABLE
+
         queries.check_task_id(task_id)
         if budget is not None:
             budgets.set_budget(self._engine, self.get(task_id, load_blobs=False), budget)
-        (answer,) = requeue_and_warn(self._engine, [task_id], dead_letter_calls.RETRYABLE)
+        (answer,) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
                 flow = features.load_operation("get_flow_view")(self._engine, task_id, steps=False)

@@ -5,8 +5,9 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, Unpack
+from typing import TYPE_CHECKING, Final, Unpack
 
+from coordq.base import features
 from coordq.base.ids import shard_of
 from coordq.base.names import check_is_text
 from coordq.engine.api_base import AsyncAPIBase
@@ -15,9 +16,11 @@ from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
-from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.shards.api import flush_outboxes
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.listing.search import AsyncTaskSearch
 
 COUNT_MAX: Final = 5_000
 CANCEL_PASSES: Final = 3
@@ -26,6 +29,12 @@ CANCEL_PAGES_MAX: Final = 1000
 
 class AsyncTaskListAPI(AsyncAPIBase):
     """The methods of `client.tasks` that list, count and cancel."""
+
+    def _search(self, wanted: Selection, *, ended: bool = True) -> AsyncTaskSearch:
+        with features.loading:  # a process that only enqueues does not import it
+            from coordq.work.tasks.listing.search import AsyncTaskSearch
+
+        return AsyncTaskSearch(self._engine, wanted, ended=ended)
 
     async def list(
         self,
@@ -59,7 +68,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             InvalidOption: If a state, a number or a time is not valid.
             InvalidInput: If a name (invalid-name) or the cursor (invalid-cursor) is not valid.
         """
-        search = AsyncTaskSearch(self._engine, select(state, **filters))
+        search = self._search(select(state, **filters))
         return await search.page(limit, cursor, max_scanned)
 
     async def count(
@@ -74,7 +83,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
         It looks at about `max_scanned` entries, or at all for None. If there are more, the count
         is a lower bound, and its `exact` is False.
         """
-        search = AsyncTaskSearch(self._engine, select(state, **filters))
+        search = self._search(select(state, **filters))
         return TaskCount(len(await search.rows(max_scanned)), exact=not search.positions)
 
     async def cancel_many(
@@ -94,7 +103,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
         done: set[str] = set()
         for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
-            search, before = AsyncTaskSearch(self._engine, wanted, ended=False), len(done)
+            search, before = self._search(wanted, ended=False), len(done)
             for row in await search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:

@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, Unpack
+from typing import TYPE_CHECKING, Final, Unpack
 
+from coordq.base import features
 from coordq.base.ids import shard_of
 from coordq.base.names import check_is_text
 from coordq.engine._sync.api_base import APIBase
@@ -13,10 +14,12 @@ from coordq.errors import InvalidOption, RedisUnreachable, TaskNotFound, Unrecog
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.shards._sync.api import flush_outboxes
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.listing._sync.search import TaskSearch
 
 COUNT_MAX: Final = 5_000
 CANCEL_PASSES: Final = 3
@@ -25,6 +28,12 @@ CANCEL_PAGES_MAX: Final = 1000
 
 class TaskListAPI(APIBase):
     """The methods of `client.tasks` that list, count and cancel."""
+
+    def _search(self, wanted: Selection, *, ended: bool = True) -> TaskSearch:
+        with features.loading:  # a process that only enqueues does not import it
+            from coordq.work.tasks.listing._sync.search import TaskSearch
+
+        return TaskSearch(self._engine, wanted, ended=ended)
 
     def list(
         self,
@@ -58,7 +67,7 @@ class TaskListAPI(APIBase):
             InvalidOption: If a state, a number or a time is not valid.
             InvalidInput: If a name (invalid-name) or the cursor (invalid-cursor) is not valid.
         """
-        search = TaskSearch(self._engine, select(state, **filters))
+        search = self._search(select(state, **filters))
         return search.page(limit, cursor, max_scanned)
 
     def count(
@@ -73,7 +82,7 @@ class TaskListAPI(APIBase):
         It looks at about `max_scanned` entries, or at all for None. If there are more, the count
         is a lower bound, and its `exact` is False.
         """
-        search = TaskSearch(self._engine, select(state, **filters))
+        search = self._search(select(state, **filters))
         return TaskCount(len(search.rows(max_scanned)), exact=not search.positions)
 
     def cancel_many(
@@ -93,7 +102,7 @@ class TaskListAPI(APIBase):
             raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
         done: set[str] = set()
         for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
-            search, before = TaskSearch(self._engine, wanted, ended=False), len(done)
+            search, before = self._search(wanted, ended=False), len(done)
             for row in search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
