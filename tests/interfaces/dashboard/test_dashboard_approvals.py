@@ -19,6 +19,11 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 TOKEN = "token-of-ada-0123456789"
+PAUSE_ANIMATIONS = """() => {
+    const animate = Element.prototype.animate;
+    Element.prototype.animate = function (...args) { animate.apply(this, args).pause(); };
+}"""
+"""Makes the moment after an update last, so that the speed of the machine does not count."""
 agent = coordq.Agent("editor")
 
 
@@ -102,3 +107,36 @@ def test_a_note_stays_with_its_proposal(client: Client, tab: Tab) -> None:
 
     expect(note).to_have_value("Half")
     expect(tab.page.get_by_label("Note").last).to_have_value("")
+
+
+def test_a_click_does_not_reach_a_proposal_that_has_just_moved(client: Client, tab: Tab) -> None:
+    """Bob answers the proposal at which Ada points, and the next one moves under her pointer."""
+    propose(client, "draft one")
+    propose(client, "draft two")
+    tab.open("/approvals")
+    above, below = client.tasks.approvals()
+    tab.button("Approve publish").first.hover()
+    box = tab.button("Approve publish").first.bounding_box()
+    assert box
+    tab.page.evaluate(PAUSE_ANIMATIONS)
+    client.tasks.approve(above.task_id, by="bob")
+    expect(tab.page.get_by_label("Proposal")).to_have_text([below.proposal])
+
+    tab.page.mouse.click(box["x"] + box["width"] / 2, box["y"] + box["height"] / 2)
+    tab.page.evaluate("document.getAnimations().forEach((one) => one.finish())")
+    tab.button("Reject publish").click()
+
+    assert client.tasks.result(below.task_id, timeout=60)[0] == "rejected"
+
+
+def test_a_double_click_answers_one_proposal(client: Client, tab: Tab) -> None:
+    """Its second click may come when the next proposal is there."""
+    handle = propose(client, "draft")
+    tab.open("/approvals")
+    tab.button("Approve publish").hover()
+
+    tab.page.mouse.down(click_count=2)
+    tab.page.mouse.up(click_count=2)
+    tab.button("Reject publish").click()
+
+    assert handle.result(60)[0] == "rejected"

@@ -1,6 +1,7 @@
 // Keeps a page up to date, shows the answers to actions, and follows the output of a task.
 
 const UPDATE_MS = 2000;
+const REACTION_MS = 600; // for so long a button that has moved takes no clicks
 const OUTPUT_MS = 300;
 const OUTPUT_MAX = 100_000; // characters that are shown of each step
 
@@ -28,6 +29,18 @@ function notice(kind) {
   if (connection.textContent !== text) connection.textContent = text; // a screen reader says it once
 }
 
+const actionButtons = () => [...content.querySelectorAll("[hx-post] button")];
+const meaning = (button) => button.form.getAttribute("hx-vals") + button.value;
+
+// A click that is under way was meant for what was in that place before the update.
+function holdMovedButtons(before) {
+  const moved = actionButtons().filter((button) => {
+    const was = before.get(meaning(button)), is = button.getBoundingClientRect();
+    return !was || Math.hypot(is.x - was.x, is.y - was.y) > is.height / 4;
+  });
+  for (const button of moved) button.animate({ pointerEvents: ["none", "none"] }, REACTION_MS);
+}
+
 async function update() {
   const number = ++updates;
   let response, text;
@@ -46,7 +59,9 @@ async function update() {
   if (!version) return;
   content.dataset.version = version;
   const hadFocus = content.contains(document.activeElement);
+  const before = new Map(actionButtons().map((one) => [meaning(one), one.getBoundingClientRect()]));
   await htmx.swap({ sourceElement: content, target: content, text, swap: "innerMorph" });
+  holdMovedButtons(before);
   if (hadFocus && document.activeElement === document.body) content.focus({ preventScroll: true });
 }
 
@@ -67,6 +82,11 @@ live.addEventListener("click", () => {
 // -- actions --------------------------------------------------------------------------------------
 
 let pressed = null;
+
+// The second click of a double click would hit the next row's button, or that of the question.
+document.addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("[hx-post] button")) event.preventDefault();
+}, true);
 
 document.addEventListener("submit", (event) => {
   if (content.contains(event.target)) pressed = event.submitter;
