@@ -60,7 +60,8 @@ def test_tasks_are_filtered_and_paged(client: Client, tab: Tab) -> None:
 
 
 def test_the_tasks_that_were_counted_are_cancelled(client: Client, tab: Tab) -> None:
-    """Tasks that do not match, or that arrive after the question, stay."""
+    """Tasks that do not match, or that arrive after the question, stay. Ended ones don't count."""
+    end(client, client.tasks.enqueue("job", queue="mail").id, "succeeded")
     counted = client.tasks.enqueue_many([("job", {})] * 60, queue="mail")
     other = client.tasks.enqueue("job")
     tab.open("/tasks?queue=mail")

@@ -155,9 +155,11 @@ def _retry(visit: Visit) -> str:
 
 def _ask_cancel_many(visit: Visit) -> Question:
     filters = until_now(read_filters(visit.params, "state"))
-    found = visit.client.tasks.count(**filters)
-    amount = ("" if found.exact else "at least ") + pluralize(found.count, "task")
-    text = "All tasks that match the filters are cancelled, also those on other pages."
+    states = [one for one in TaskState if not one.ended and filters.get("state", one) == one]
+    found = [visit.client.tasks.count(**filters | {"state": one}) for one in states]
+    amount = "" if all(one.exact for one in found) else "at least "
+    amount += pluralize(sum(one.count for one in found), "task")
+    text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."
     return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
 
 
