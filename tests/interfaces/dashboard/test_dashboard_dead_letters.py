@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq import Client
+from coordq.base.clock import now_ms, sync_with_redis
 from tests.fixtures.commands import end
 from tests.interfaces.dashboard.browsing import Tab, expect
 
@@ -75,3 +76,23 @@ def test_a_link_cannot_skip_the_question(client: Client, tab: Tab) -> None:
 
     expect(tab.page.locator("#feedback")).to_contain_text("Delete 2 dead letters?")
     assert client.dead_letters.count() == 2
+
+
+def test_the_question_takes_its_time_from_redis(client: Client) -> None:
+    """A clock that has run ahead would include what fails while the question is open."""
+    pytest.importorskip("jinja2")
+    from coordq.interfaces.dashboard.cache import ReadCache
+    from coordq.interfaces.dashboard.page import Params, Visit
+    from coordq.interfaces.dashboard.pages import ACTIONS
+
+    action, params = ACTIONS["delete-dead-letters"], Params()
+    visit = Visit(client, ReadCache(), "", "/actions", params, can_write=True)
+    assert action.ask
+    sync_with_redis(now_ms() + 3_600_000, asked_ms=now_ms())
+    try:
+        params.update(action.ask(visit).params or {})
+    finally:
+        sync_with_redis(now_ms(), asked_ms=now_ms())
+    add_letters(client, "no such host", 1)
+
+    assert action.run(visit) == "Deleted 0 dead letters."

@@ -37,7 +37,7 @@ def _find(visit: Visit) -> Context:
 
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:
-    filters = until_now(_filters(visit))
+    filters = until_now(visit, _filters(visit))
     groups = visit.client.dead_letters.groups(**filters)
     amount = pluralize(sum(group.count for group in groups), "dead letter")
     errors = join_names(list(dict.fromkeys(group.type for group in groups)))

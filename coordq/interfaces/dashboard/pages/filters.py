@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from coordq.base.clock import redis_now_ms
@@ -40,20 +40,19 @@ def fixed_times(filters: dict[str, Any]) -> dict[str, str]:
     return {name: filters[name].isoformat() for name in ("since", "until") if name in filters}
 
 
-def until_now(filters: dict[str, Any]) -> dict[str, Any]:
-    """Returns filters that leave out what is added from now on."""
-    return filters | {"until": min(filters.get("until", now := _now()), now)}
-
-
-def _now() -> datetime:
-    return datetime.fromtimestamp(redis_now_ms() / 1000, UTC)
+def until_now(visit: Visit, filters: dict[str, Any]) -> dict[str, Any]:
+    """Returns filters that leave out what is added from now on, by the slowest clock of Redis."""
+    engine = visit.client.engine
+    clocks = (engine.execute(shard, "TIME") for shard in range(engine.shards))
+    now = datetime.fromtimestamp(min(int(s) + int(us) / 1e6 for s, us in clocks), UTC)
+    return filters | {"until": min(filters.get("until", now), now)}
 
 
 def _moment(text: str) -> datetime:
     """Reads a date, which is in UTC unless it says otherwise, or how long ago something was."""
-    with suppress(ValueError, OverflowError):
+    with suppress(ValueError, OverflowError, OSError):
         if (age_s := parse_duration(text)) is not None:
-            return _now() - timedelta(seconds=age_s)
+            return datetime.fromtimestamp(redis_now_ms() / 1000 - age_s, UTC)
         moment = datetime.fromisoformat(text)
         return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
     message = f"{text!r:.80} is not a time. Give an age such as 15m, or 2026-01-31T12:00."

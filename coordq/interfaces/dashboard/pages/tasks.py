@@ -154,7 +154,7 @@ def _retry(visit: Visit) -> str:
 
 
 def _ask_cancel_many(visit: Visit) -> Question:
-    filters = until_now(read_filters(visit.params, "state"))
+    filters = until_now(visit, read_filters(visit.params, "state"))
     states = [one for one in TaskState if not one.ended and filters.get("state", one) == one]
     found = [visit.client.tasks.count(**filters | {"state": one}) for one in states]
     amount = "" if all(one.exact for one in found) else "at least "
