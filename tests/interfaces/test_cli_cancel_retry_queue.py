@@ -200,3 +200,17 @@ def test_a_list_says_how_to_get_its_next_page(shell: Shell, client: Client) -> N
 
     assert [one["id"] for one in json.loads(first.stdout) + json.loads(second.stdout)] == ids[::-1]
     assert second.stderr == ""
+
+
+@pytest.mark.parametrize("command", ["cancel --tenant", "queue dead-letter purge --group"])
+def test_an_empty_filter_is_refused(
+    shell: Shell, client: Client, dead_letter: DeadLetter, stored: Stored, command: str
+) -> None:
+    """A variable of the shell that is not set must not widen the selection."""
+    dead_letter(), client.tasks.enqueue("echo")
+    before = stored()
+
+    result = shell(*command.split(), "", "--queue", "default", "--yes")
+
+    assert (result.exit_code, stored()) == (2, before)
+    assert "is empty" in result.stderr

@@ -37,8 +37,8 @@ dead_letter_command = CLIGroup(
 
 _filters = option_group(
     filter_options,
-    option("--error TEXT", "Only tasks with this text in their error.", default=""),
-    option("--group KEY", "Only tasks of this group; see list --group-by-error.", default=""),
+    option("--error TEXT", "Only tasks with this text in their error."),
+    option("--group KEY", "Only tasks of this group; see list --group-by-error."),
 )
 _selection = option_group(ids_argument, _filters, all_option, dry_run_option, yes_option)
 GROUP_COLUMNS: Final[Columns[ErrorGroup]] = (

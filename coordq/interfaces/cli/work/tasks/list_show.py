@@ -57,9 +57,9 @@ _id_argument = click.argument("task_id", metavar="ID")
 state_option = option("--state -s", "Only tasks in this state.", choices=STATES)
 cursor_option = option("--cursor TEXT", "Continue a list where its previous page ended.")
 filter_options = option_group(
-    option("--queue -q NAME", "Only tasks of this queue.", default=""),
-    option("--name -n NAME", "Only tasks with this name.", default=""),
-    option("--tenant NAME", "Only tasks of this tenant.", default=""),
+    option("--queue -q NAME", "Only tasks of this queue."),
+    option("--name -n NAME", "Only tasks with this name."),
+    option("--tenant NAME", "Only tasks of this tenant."),
     option("--since", "Only tasks in their state since this time or later.", type=PAST_TIME),
     option("--until", "Only tasks in their state since before this time.", type=PAST_TIME),
     option("--older-than DURATION", "The same as --until with a duration.", type=PAST_TIME),
@@ -92,6 +92,8 @@ def list_command(cli: GlobalOptions, *, watch: bool, **options: Any) -> None:
 
 def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
     """The options that were given, with durations turned into times by Redis's clock."""
+    if empty := [name for name, value in options.items() if value == "" and name != "cursor"]:
+        raise click.UsageError(f"--{empty[0]} is empty. Give a value, or leave the option out.")
     given = {name: value for name, value in options.items() if value not in {None, ""}}
     for name, value in given.items():
         if isinstance(value, timedelta):
