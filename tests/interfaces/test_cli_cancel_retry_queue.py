@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -214,3 +217,27 @@ def test_an_empty_filter_is_refused(
 
     assert (result.exit_code, stored()) == (2, before)
     assert "is empty" in result.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("command", ["cancel", "queue dead-letter purge"])
+def test_what_arrives_during_the_question_stays(
+    client: Client, url: str, dead_letter: DeadLetter, command: str
+) -> None:
+    """The user has agreed to one task."""
+    words = [sys.executable, "-m", "coordq", *command.split(), "-q", "default", "--url", url]
+    dead_letter(), client.tasks.enqueue("echo")
+    keyboard, terminal = os.openpty()
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, stdin=terminal, stdout=pipe, stderr=pipe, text=True) as process:
+        assert process.stderr
+        process.stderr.read(1)  # the question
+        failed, ready = dead_letter(), client.tasks.enqueue("echo").id
+        os.write(keyboard, b"y\n")
+        process.communicate(timeout=60)
+    os.close(keyboard)
+    os.close(terminal)
+
+    assert process.returncode == 0
+    assert [client.tasks.get(one).state for one in (failed, ready)] == ["failed", "ready"]
+    assert client.dead_letters.count() + client.tasks.count(state="ready").count == 3

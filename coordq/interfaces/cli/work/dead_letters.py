@@ -26,6 +26,7 @@ from coordq.interfaces.cli.work.tasks.list_show import (
     filter_options,
     print_page,
     read_filters,
+    until_now,
 )
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ def _confirmed(
     """Counts the selected dead letters and asks for confirmation. Returns the client's options."""
     dry_run, filters = options.pop("dry_run"), read_filters(cli, options)
     check_selection(ids, filtered=all or bool(filters))
+    filters = filters if yes or ids else until_now(cli, filters)
     count = len(set(ids)) or cli.client.dead_letters.count(**filters)
     confirm_count(cli, action, "dead letter", count, yes=yes, dry_run=dry_run)
     return {**filters, "everything": all}

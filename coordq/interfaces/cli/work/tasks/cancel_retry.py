@@ -26,6 +26,7 @@ from coordq.interfaces.cli.work.tasks.list_show import (
     filter_options,
     read_filters,
     state_option,
+    until_now,
 )
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, **f
     if bool(ids) == bool(filters):
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
+        filters = filters if yes else until_now(cli, filters)
         states = [one for one in STATES[:5] if filters.get("state", one) == one]  # unfinished
         counts = [cli.client.tasks.count(**dict[str, Any](filters, state=one)) for one in states]
         ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)

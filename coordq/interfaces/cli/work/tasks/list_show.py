@@ -106,6 +106,11 @@ def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
     return given
 
 
+def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
+    """Filters that leave out the tasks that arrive while a question is open."""
+    return read_filters(cli, filters | {"older_than": timedelta()})
+
+
 def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[str, Any]) -> None:
     """Print a page of tasks, and on stderr how to get the next one."""
     page = find(**options)
