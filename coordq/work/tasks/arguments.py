@@ -56,7 +56,7 @@ def claimant(name: object) -> str:
 
 
 def chosen(ids: tuple[str, ...], *, any_filter: bool, everything: bool) -> None:
-    """Raises InvalidOption without a selection.
+    """Raises InvalidOption without a selection, or with both ids and a filter.
 
     An empty list of ids must not mean all dead letters.
     """
@@ -64,3 +64,5 @@ def chosen(ids: tuple[str, ...], *, any_filter: bool, everything: bool) -> None:
         raise InvalidOption(
             "Which dead letters? Give ids, a filter, or everything=True.", option="ids"
         )
+    if ids and any_filter:
+        raise InvalidOption("Select dead letters by ids or by filters, not by both.", option="ids")

@@ -83,7 +83,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
 
         A step continues its failed flow. A warning is logged if a flow does not go on at once.
         Selects by ids, by the filters of `list`, or takes `everything`; with `limit`, only that
-        many of the newest. Raises InvalidOption without any selection.
+        many of the newest. Raises InvalidOption without any selection, or with ids and filters.
         """
         chosen = await self._choose(
             ids, select_dead_letters(**filters), everything=everything, limit=limit

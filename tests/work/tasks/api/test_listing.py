@@ -254,3 +254,13 @@ def test_the_history_has_the_waiting_time_and_expires(client: Client) -> None:
     assert [one.wait_ms for one in minutes if one.started] == [running.since_ms - ready.since_ms]
     assert sum(one.retried for one in minutes) == 1
     assert shard.execute("TTL", shard.key(f"history:{running.since_ms // 3_600_000}")) > 86_000
+
+
+def test_ids_and_filters_are_not_combined(client: Client) -> None:
+    """A filter that was ignored would delete what it was meant to keep."""
+    end_all(client, 1)
+    (letter,) = client.dead_letters.list()
+
+    with pytest.raises(InvalidOption):
+        client.dead_letters.purge(letter.id, older_than=3600)
+    assert client.dead_letters.count() == 1
