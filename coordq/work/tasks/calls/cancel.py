@@ -45,9 +45,13 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
     return Call("tasks/cancel_task", shard_of(task_id), (task_id, reason[:200]), read)
 
 
-def cancel_first_page(task_id: str, *, reason: str) -> Call[tuple[Cancellation, bool]]:
-    """Like `cancel_task`; the reply also says whether descendants are left for `promote_due`."""
+def cancel_first_page(
+    task_id: str, *, reason: str, state: TaskState | None = None
+) -> Call[tuple[Cancellation, bool]]:
+    """Like `cancel_task`; the reply also says whether descendants are left for `promote_due`.
+
+    state: an unfinished task that is in another state is not found.
+    """
     call = cancel_task(task_id, reason=reason)
-    return Call(
-        call.script, call.shard, call.args, lambda reply: (call.read(reply), reply[-1] == b"more")
-    )
+    args = (*call.args, state.letter) if state else call.args
+    return Call(call.script, call.shard, args, lambda got: (call.read(got), got[-1] == b"more"))

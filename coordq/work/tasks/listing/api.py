@@ -107,7 +107,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             for row in await search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = await self.cancel(row.id, reason=reason)
+                        result = await self._cancel(row.id, reason, wanted.state)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
@@ -121,8 +121,12 @@ class AsyncTaskListAPI(AsyncAPIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        reason = check_is_text("reason", reason)
-        first = await self._engine.run(cancel_first_page(task_id, reason=reason))
+        return await self._cancel(task_id, check_is_text("reason", reason))
+
+    async def _cancel(
+        self, task_id: str, reason: str, state: TaskState | None = None
+    ) -> Cancellation:
+        first = await self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
         cancellation, more = first
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = await self._engine.run(promote_due(shard_of(task_id)))

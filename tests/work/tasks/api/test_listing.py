@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
 
@@ -264,3 +265,16 @@ def test_ids_and_filters_are_not_combined(client: Client) -> None:
     with pytest.raises(InvalidOption):
         client.dead_letters.purge(letter.id, older_than=3600)
     assert client.dead_letters.count() == 1
+
+
+def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client) -> None:
+    """A worker claims the oldest ones after they were found, while the newest are cancelled."""
+    ids = enqueue(client, 400)
+    with ThreadPoolExecutor(1) as threads:
+        cancelled = threads.submit(client.tasks.cancel_many, state="ready")
+        while client.tasks.get(ids[-1]).state == "ready" and not cancelled.done():
+            pass
+        held = claim_tasks(client, want=400)
+
+    assert not any(client.tasks.get(one.id).cancel_requested for one in held)
+    assert cancelled.result() + len(held) == len(ids)

@@ -106,7 +106,7 @@ class TaskListAPI(APIBase):
             for row in search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = self.cancel(row.id, reason=reason)
+                        result = self._cancel(row.id, reason, wanted.state)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
@@ -120,8 +120,10 @@ class TaskListAPI(APIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        reason = check_is_text("reason", reason)
-        first = self._engine.run(cancel_first_page(task_id, reason=reason))
+        return self._cancel(task_id, check_is_text("reason", reason))
+
+    def _cancel(self, task_id: str, reason: str, state: TaskState | None = None) -> Cancellation:
+        first = self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
         cancellation, more = first
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = self._engine.run(promote_due(shard_of(task_id)))
