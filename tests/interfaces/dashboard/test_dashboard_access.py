@@ -174,7 +174,7 @@ def test_all_answers_have_the_security_headers(team: DashboardProcess) -> None:
             "'self'",
         }
         assert answer.headers["x-content-type-options"] == "nosniff"
-        assert answer.headers["cache-control"] == "no-store"
+        assert answer.headers["cache-control"] == "private, no-store"
 
 
 def test_an_action_must_come_from_our_page(team: DashboardProcess, team_client: Client) -> None:
