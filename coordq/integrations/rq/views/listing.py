@@ -45,6 +45,7 @@ async def list_with_jobs(
     limit: int = 100,
     cursor: str | None = None,
     max_scanned: int | None = None,
+    large_results: bool = True,
     **filters: Unpack[Filters],
 ) -> TaskPage:
     """Like `client.tasks.list`, with RQ's jobs as `name_jobs` shows them."""
@@ -57,6 +58,7 @@ async def list_with_jobs(
         if rq_queues
         else AsyncTaskSearch(engine, wanted)
     )
+    search.large_results = large_results
     return await search.page(limit, cursor, max_scanned)
 
 

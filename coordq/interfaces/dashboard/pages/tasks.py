@@ -48,7 +48,7 @@ def _tasks(visit: Visit) -> Context:
 
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
-    page = rq_jobs.list_tasks(visit.client, **filters, **paging(visit))
+    page = rq_jobs.list_tasks(visit.client, large_results=False, **filters, **paging(visit))
     return listed(visit, page, filters) | {"is_filtered": bool(filters)}
 
 

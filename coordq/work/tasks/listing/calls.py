@@ -50,13 +50,13 @@ def _read_error(stored: str, name: str) -> tuple[str, str]:
     return str(error.get("type", "")), str(error.get("message", ""))
 
 
-def get_records(shard: int, ids: Sequence[str]) -> Call[list[Task | None]]:
+def get_records(shard: int, ids: Sequence[str], *, large: bool = True) -> Call[list[Task | None]]:
     """Read the first of up to 500 tasks, as many as fit in a reply; None for one that is gone."""
 
     def read(reply: Any) -> list[Task | None]:
         return [_read_listed(*pair) for pair in zip(ids, reply, strict=False)]
 
-    return Call("tasks/get_records", shard, tuple(ids), read)
+    return Call("tasks/get_records", shard, (int(large), *ids), read)
 
 
 def _read_listed(task_id: str, record: bytes | None) -> Task | None:

@@ -42,6 +42,8 @@ class AsyncTaskSearch:
         """Where to go on in each source that is not exhausted."""
         self.scanned = self._work = 0
         self._description = str(wanted)
+        self.large_results = True
+        """Whether the tasks of a page have their results, however large they are."""
 
     async def page(
         self, limit: int, cursor: str | None = None, max_scanned: int | None = None
@@ -116,7 +118,8 @@ class AsyncTaskSearch:
         for shard in {row.shard for row in rows}:
             ids = [row.id for row in rows if row.shard == shard]
             while ids:
-                read = await self._engine.run(calls.get_records(shard, ids[:PAGE]))
+                call = calls.get_records(shard, ids[:PAGE], large=self.large_results)
+                read = await self._engine.run(call)
                 tasks |= zip(ids, read, strict=False)
                 del ids[: len(read)]
         found = (tasks[row.id] for row in rows)

@@ -15,6 +15,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.model import Selection, TaskPage, group_key
+from tests.fixtures.commands import end
 from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
 from tests.work.shard_client import ShardClient, error_body
@@ -278,3 +279,15 @@ def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client)
 
     assert not any(client.tasks.get(one.id).cancel_requested for one in held)
     assert cancelled.result() + len(held) == len(ids)
+
+
+def test_large_results_can_be_left_out(client: Client) -> None:
+    """Small results, arguments and large errors are still there."""
+    large = "x" * 20_000
+    for kind, value in (("succeeded", large), ("succeeded", "small"), ("failed", large)):
+        end(client, client.tasks.enqueue("job", {"a": 1}).id, kind, value)
+    failed, small, cut = client.tasks.list(large_results=False)
+
+    assert (small.result, cut.result, cut.args) == ("small", None, {"a": 1})
+    assert failed.error == client.tasks.get(failed.id).error
+    assert client.tasks.list()[-1].result == large

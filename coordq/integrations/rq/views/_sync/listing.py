@@ -44,6 +44,7 @@ def list_with_jobs(
     limit: int = 100,
     cursor: str | None = None,
     max_scanned: int | None = None,
+    large_results: bool = True,
     **filters: Unpack[Filters],
 ) -> TaskPage:
     """Like `client.tasks.list`, with RQ's jobs as `name_jobs` shows them."""
@@ -56,6 +57,7 @@ def list_with_jobs(
         if rq_queues
         else TaskSearch(engine, wanted)
     )
+    search.large_results = large_results
     return search.page(limit, cursor, max_scanned)
 
 

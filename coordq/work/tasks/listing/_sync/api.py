@@ -42,6 +42,7 @@ class TaskListAPI(APIBase):
         limit: int = 100,
         cursor: str | None = None,
         max_scanned: int | None = None,
+        large_results: bool = True,
         **filters: Unpack[Filters],
     ) -> TaskPage:
         """Returns a page of the tasks that match all given filters.
@@ -59,6 +60,7 @@ class TaskListAPI(APIBase):
             cursor: the `cursor` of the previous page, which had the same filters.
             max_scanned: stop after looking at about this many entries, and return a short page
                 with a cursor. Default: search until the page is full or the end is reached.
+            large_results: if False, results of about 16 KiB or more are not read, and are None.
             **filters: `queue`, `name` and `tenant` select by these names. `since` (inclusive) and
                 `until` (exclusive) select by when a task entered its state, as an aware datetime
                 or as seconds since 1970.
@@ -68,6 +70,7 @@ class TaskListAPI(APIBase):
             InvalidInput: If a name (invalid-name) or the cursor (invalid-cursor) is not valid.
         """
         search = self._search(select(state, **filters))
+        search.large_results = large_results
         return search.page(limit, cursor, max_scanned)
 
     def count(

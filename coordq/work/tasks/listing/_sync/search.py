@@ -41,6 +41,8 @@ class TaskSearch:
         """Where to go on in each source that is not exhausted."""
         self.scanned = self._work = 0
         self._description = str(wanted)
+        self.large_results = True
+        """Whether the tasks of a page have their results, however large they are."""
 
     def page(
         self, limit: int, cursor: str | None = None, max_scanned: int | None = None
@@ -115,7 +117,8 @@ class TaskSearch:
         for shard in {row.shard for row in rows}:
             ids = [row.id for row in rows if row.shard == shard]
             while ids:
-                read = self._engine.run(calls.get_records(shard, ids[:PAGE]))
+                call = calls.get_records(shard, ids[:PAGE], large=self.large_results)
+                read = self._engine.run(call)
                 tasks |= zip(ids, read, strict=False)
                 del ids[: len(read)]
         found = (tasks[row.id] for row in rows)
