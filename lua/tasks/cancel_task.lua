@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task
 ARGV[2]  reason    why, for its record
-ARGV[3]  state     optional: the letter of a state; an unfinished task in another one counts as missing
+ARGV[3]  state     "" or the letter of a state: an unfinished task in another one counts as missing
 
 Returns  {"cancelled"}          it was not running, and has ended
          {"requested", worker}  it is running: its worker was told, and is reminded by each tasks/heartbeat
@@ -29,7 +29,7 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(id)
 if not task then return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' } end
 if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } end
-if ARGV[3] and ARGV[3] ~= task.state then return { 'missing' } end
+if ARGV[3] ~= '' and ARGV[3] ~= task.state then return { 'missing' } end
 local answer = cancel_task(task, ARGV[2])
 flush_changes()
 if retention_module and retention_module.cancels_left then answer[#answer + 1] = 'more' end

@@ -42,7 +42,7 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
             case _:
                 raise task_not_found(task_id)
 
-    return Call("tasks/cancel_task", shard_of(task_id), (task_id, reason[:200]), read)
+    return Call("tasks/cancel_task", shard_of(task_id), (task_id, reason[:200], ""), read)
 
 
 def cancel_first_page(
@@ -53,5 +53,5 @@ def cancel_first_page(
     state: an unfinished task that is in another state is not found.
     """
     call = cancel_task(task_id, reason=reason)
-    args = (*call.args, state.letter) if state else call.args
+    args = (*call.args[:-1], state.letter) if state else call.args
     return Call(call.script, call.shard, args, lambda got: (call.read(got), got[-1] == b"more"))
