@@ -73,7 +73,7 @@ local function spawn_child(request, create)
   if reply[1] ~= 'ok' or reply[2] == '-' or holder and strict ~= '' then return reply end
   redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. (holder or id))
   local child = not holder and load_record(id)
-  if child and child.state == 'q' and child.since == '0' then -- its id has the time of its parent
+  if child and (child.state == 'q' or child.state == 'd') and child.since == '0' then -- its id has the time of its parent
     child.since = now
     redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
   end
