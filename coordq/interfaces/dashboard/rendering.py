@@ -16,6 +16,7 @@ from markupsafe import Markup, escape
 from coordq.base.clock import redis_now_ms
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
+from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.views.text_format import format_size, json_text, value_text
@@ -43,6 +44,8 @@ def _block(value: Any, limit: int = BLOCK_MAX) -> Markup:
 
 
 def _moment(ms: int) -> str:
+    if not 0 <= ms <= TIME_MAX_MS:  # a damaged record must not cost the whole page
+        return "no valid time"
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 

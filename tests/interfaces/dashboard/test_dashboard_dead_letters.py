@@ -8,6 +8,8 @@ from coordq import Client
 from coordq.base.clock import now_ms, sync_with_redis
 from tests.fixtures.commands import end
 from tests.interfaces.dashboard.browsing import Tab, expect
+from tests.interfaces.dashboard.dashboard_process import DashboardProcess
+from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
 
@@ -96,3 +98,15 @@ def test_the_question_takes_its_time_from_redis(client: Client) -> None:
     add_letters(client, "no such host", 1)
 
     assert action.run(visit) == "Deleted 0 dead letters."
+
+
+def test_a_damaged_time_does_not_hide_the_others(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """No date has that many milliseconds."""
+    add_letters(client, "the disk is full", 1)
+    (damaged,), shard = client.dead_letters.list(), ShardClient(client.engine)
+    shard.execute("ZADD", shard.key("dead"), 10**17, damaged.id)
+    add_letters(client, "no such host", 1)
+
+    assert "no such host" in dashboard.content("/dead-letters", dashboard.cookie())
