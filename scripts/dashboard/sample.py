@@ -192,7 +192,7 @@ def add_plan_and_memory(client: Client) -> None:
 def add_history(client: Client) -> None:
     """Makes up the counts of the last day, since nobody can wait for a day to take a picture."""
     draw, now = random.Random(7), redis_now_ms() // 60_000
-    for minute in range(now - 1439, now):
+    for minute in range(now - 1439, now + 2):  # until the pictures are taken
         done = int(900 + 350 * math.sin((minute - now) / 9) + draw.uniform(-90, 90))
         is_outage = now - minute in range(3, 9)
         failed = draw.randint(30, 70) if is_outage else draw.choice((0, 0, 0, 1, 2, 4))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -28,10 +29,10 @@ LOOKS: Final[tuple[Look, ...]] = (
 def add_sample(client: coordq.Client) -> dict[str, str]:
     """Fills the namespace, and returns the addresses of all pages by the name of their picture."""
     ids = sample.add_tasks(client)
-    sample.add_history(client)
     flows, session_id = sample.add_flows(client), sample.add_agents(client)
     sample.add_schedules(client)
     sample.add_plan_and_memory(client)
+    sample.add_history(client)
     group = client.dead_letters.groups()[0].key
     return {
         "overview": "/",
@@ -69,6 +70,8 @@ def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) ->
                 page.locator("#content .card").first.wait_for()
                 if name == "task":
                     page.locator("#output").wait_for()
+                if name == "overview":  # a task counts as stuck after half a minute
+                    page.get_by_text("Find out why").wait_for(timeout=60_000)
                 page.screenshot(path=folder / f"dashboard-{name}{suffix}.png", full_page=everything)
             page.close()
 
@@ -81,6 +84,7 @@ def main() -> int:
     )
     parser.add_argument("--serve", action="store_true", help="print a link and wait for Enter")
     options = parser.parse_args()
+    os.environ["LOGNAME"] = "ada"  # the user that the pages show
     with (
         tempfile.TemporaryDirectory() as folder,
         coordq.connect(f"embedded://{folder}", namespace="shop") as client,
