@@ -6,12 +6,14 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from math import inf
-from threading import Lock
+from threading import Lock, Semaphore
 from typing import Any, Final, TypeVar
 
 from coordq.base.clock import monotonic
 
 KEEP_MAX_S: Final = 5.0
+PENDING_MAX: Final = 64
+"""How many reads may run or wait in an executor. Each distinct URL is one."""
 
 T = TypeVar("T")
 
@@ -27,7 +29,7 @@ class ReadCache:
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, _SharedRead] = {}
-        self._lock = Lock()
+        self._lock, self._places = Lock(), Semaphore(PENDING_MAX)
 
     def get(
         self, key: Hashable, read: Callable[[], T], keep_s: float, executor: Executor | None = None
@@ -42,8 +44,11 @@ class ReadCache:
             self._entries = {at: one for at, one in self._entries.items() if one.expires_at > now}
             if key in self._entries:
                 return self._entries[key].future
-            entry = self._entries[key] = _SharedRead()
+            entry = _SharedRead()
             entry.future.set_running_or_notify_cancel()  # those who stop waiting cannot cancel it
+            if executor and not self._places.acquire(blocking=False):
+                return entry.future  # it never ends, so the tab says that it waits, and asks again
+            self._entries[key] = entry
 
         def fill() -> None:
             began = monotonic()
@@ -57,7 +62,7 @@ class ReadCache:
         if executor is None:
             fill()
         else:
-            executor.submit(fill)
+            executor.submit(fill).add_done_callback(lambda _: self._places.release())
         return entry.future
 
     def clear(self) -> None:

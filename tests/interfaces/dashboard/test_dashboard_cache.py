@@ -19,7 +19,7 @@ from tests.waiting import wait_until
 pytest.importorskip("jinja2")
 pytest.importorskip("uvicorn")
 
-from coordq.interfaces.dashboard.cache import ReadCache
+from coordq.interfaces.dashboard.cache import PENDING_MAX, ReadCache
 
 pytestmark = pytest.mark.integration
 
@@ -108,3 +108,17 @@ def test_an_error_is_shared_too() -> None:
 
     with pytest.raises(ValueError, match="'x'"):
         cache.get("a", lambda: 1, HOUR_S).result()
+
+
+def test_a_flood_of_addresses_does_not_pile_up() -> None:
+    """Reads beyond the limit are not begun, and can be asked for again."""
+    cache, may_end = ReadCache(), threading.Event()
+
+    with ThreadPoolExecutor(1) as threads:
+        reads = [cache.get(at, may_end.wait, HOUR_S, threads) for at in range(2 * PENDING_MAX)]
+        may_end.set()
+    with ThreadPoolExecutor(1) as threads:
+        again = cache.get(PENDING_MAX, lambda: "read", HOUR_S, threads)
+
+    assert sum(read.done() for read in reads) == PENDING_MAX
+    assert again.result(0) == "read"
