@@ -26,6 +26,7 @@ from coordq.interfaces.cli.work.tasks.list_show import (
     filter_options,
     print_page,
     read_filters,
+    until_now,
 )
 
 if TYPE_CHECKING:
@@ -37,8 +38,8 @@ dead_letter_command = CLIGroup(
 
 _filters = option_group(
     filter_options,
-    option("--error TEXT", "Only tasks with this text in their error.", default=""),
-    option("--group KEY", "Only tasks of this group; see list --group-by-error.", default=""),
+    option("--error TEXT", "Only tasks with this text in their error."),
+    option("--group KEY", "Only tasks of this group; see list --group-by-error."),
 )
 _selection = option_group(ids_argument, _filters, all_option, dry_run_option, yes_option)
 GROUP_COLUMNS: Final[Columns[ErrorGroup]] = (
@@ -71,6 +72,7 @@ def _confirmed(
     """Counts the selected dead letters and asks for confirmation. Returns the client's options."""
     dry_run, filters = options.pop("dry_run"), read_filters(cli, options)
     check_selection(ids, filtered=all or bool(filters))
+    filters = filters if yes or ids else until_now(cli, filters)
     count = len(set(ids)) or cli.client.dead_letters.count(**filters)
     confirm_count(cli, action, "dead letter", count, yes=yes, dry_run=dry_run)
     return {**filters, "everything": all}

@@ -48,7 +48,7 @@ def _tasks(visit: Visit) -> Context:
 
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
-    page = rq_jobs.list_tasks(visit.client, **filters, **paging(visit))
+    page = rq_jobs.list_tasks(visit.client, large_results=False, **filters, **paging(visit))
     return listed(visit, page, filters) | {"is_filtered": bool(filters)}
 
 
@@ -154,10 +154,12 @@ def _retry(visit: Visit) -> str:
 
 
 def _ask_cancel_many(visit: Visit) -> Question:
-    filters = until_now(read_filters(visit.params, "state"))
-    found = visit.client.tasks.count(**filters)
-    amount = ("" if found.exact else "at least ") + pluralize(found.count, "task")
-    text = "All tasks that match the filters are cancelled, also those on other pages."
+    filters = until_now(visit, read_filters(visit.params, "state"))
+    states = [one for one in TaskState if not one.ended and filters.get("state", one) == one]
+    found = [visit.client.tasks.count(**filters | {"state": one}) for one in states]
+    amount = "" if all(one.exact for one in found) else "at least "
+    amount += pluralize(sum(one.count for one in found), "task")
+    text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."
     return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
 
 

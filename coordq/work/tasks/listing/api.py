@@ -43,6 +43,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
         limit: int = 100,
         cursor: str | None = None,
         max_scanned: int | None = None,
+        large_results: bool = True,
         **filters: Unpack[Filters],
     ) -> TaskPage:
         """Returns a page of the tasks that match all given filters.
@@ -60,6 +61,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             cursor: the `cursor` of the previous page, which had the same filters.
             max_scanned: stop after looking at about this many entries, and return a short page
                 with a cursor. Default: search until the page is full or the end is reached.
+            large_results: if False, results of about 16 KiB or more are not read, and are None.
             **filters: `queue`, `name` and `tenant` select by these names. `since` (inclusive) and
                 `until` (exclusive) select by when a task entered its state, as an aware datetime
                 or as seconds since 1970.
@@ -69,6 +71,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             InvalidInput: If a name (invalid-name) or the cursor (invalid-cursor) is not valid.
         """
         search = self._search(select(state, **filters))
+        search.large_results = large_results
         return await search.page(limit, cursor, max_scanned)
 
     async def count(
@@ -107,7 +110,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
             for row in await search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = await self.cancel(row.id, reason=reason)
+                        result = await self._cancel(row.id, reason, wanted.state)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
@@ -121,8 +124,12 @@ class AsyncTaskListAPI(AsyncAPIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        reason = check_is_text("reason", reason)
-        first = await self._engine.run(cancel_first_page(task_id, reason=reason))
+        return await self._cancel(task_id, check_is_text("reason", reason))
+
+    async def _cancel(
+        self, task_id: str, reason: str, state: TaskState | None = None
+    ) -> Cancellation:
+        first = await self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
         cancellation, more = first
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = await self._engine.run(promote_due(shard_of(task_id)))

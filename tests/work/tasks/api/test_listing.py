@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
 
@@ -14,6 +15,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.model import Selection, TaskPage, group_key
+from tests.fixtures.commands import end
 from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
 from tests.work.shard_client import ShardClient, error_body
@@ -254,3 +256,38 @@ def test_the_history_has_the_waiting_time_and_expires(client: Client) -> None:
     assert [one.wait_ms for one in minutes if one.started] == [running.since_ms - ready.since_ms]
     assert sum(one.retried for one in minutes) == 1
     assert shard.execute("TTL", shard.key(f"history:{running.since_ms // 3_600_000}")) > 86_000
+
+
+def test_ids_and_filters_are_not_combined(client: Client) -> None:
+    """A filter that was ignored would delete what it was meant to keep."""
+    end_all(client, 1)
+    (letter,) = client.dead_letters.list()
+
+    with pytest.raises(InvalidOption):
+        client.dead_letters.purge(letter.id, older_than=3600)
+    assert client.dead_letters.count() == 1
+
+
+def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client) -> None:
+    """A worker claims the oldest ones after they were found, while the newest are cancelled."""
+    ids = enqueue(client, 400)
+    with ThreadPoolExecutor(1) as threads:
+        cancelled = threads.submit(client.tasks.cancel_many, state="ready")
+        while client.tasks.get(ids[-1]).state == "ready" and not cancelled.done():
+            pass
+        held = claim_tasks(client, want=400)
+
+    assert not any(client.tasks.get(one.id).cancel_requested for one in held)
+    assert cancelled.result() + len(held) == len(ids)
+
+
+def test_large_results_can_be_left_out(client: Client) -> None:
+    """Small results, arguments and large errors are still there."""
+    large = "x" * 20_000
+    for kind, value in (("succeeded", large), ("succeeded", "small"), ("failed", large)):
+        end(client, client.tasks.enqueue("job", {"a": 1}).id, kind, value)
+    failed, small, cut = client.tasks.list(large_results=False)
+
+    assert (small.result, cut.result, cut.args) == ("small", None, {"a": 1})
+    assert failed.error == client.tasks.get(failed.id).error
+    assert client.tasks.list()[-1].result == large
