@@ -5,9 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1...]         queues, at most 100
 
-Returns  {{field, value, ...}, oldest_ready_ms, ...} for the first of these queues, and for one at least
+Returns  {{field, value, ...}, oldest_ready_ms, oldest_id, ...} for the first of these queues, and for one at least
          fields           see lib/queue; false when the shard does not know the queue
          oldest_ready_ms  for how long the oldest task has been ready, -1 when none is
+         oldest_id        that task; "" if the entries that were looked at belong to tasks that have moved on
 
 Only the LISTS_MAX ready lists of a queue that come first, and the one that comes last, are looked at. So with more
 task names or tenants than that, the age can be too low.
@@ -36,33 +37,33 @@ local function ready_lists(queue)
   return lists
 end
 
--- Returns since when the oldest task at the head of a list is ready. A task that was resumed or given back stands
--- before older ones, and an entry may belong to a task that has moved on: the first line of the record tells.
+-- Returns since when the oldest task at the head of a list is ready, and its id. A task that was resumed or given back
+-- stands before older ones, and an entry may belong to a task that has moved on: the first line of the record tells.
 local function ready_since(key)
-  local oldest, moment
+  local oldest, moment, id
   for _, entry in ipairs(call('LRANGE', key, 0, ENTRIES_MAX - 1)) do
     moment = tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or now
     budget = budget - 1
     local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, 22), 0, 63)
     if type(status) == 'string' and string.sub(status, 1, 1) == 'q' then
       local since = tonumber(string.match(status, '^q%d+ %d+ %d+ %d+ ([1-9]%d*) ') or moment)
-      oldest = math.min(oldest or since, since)
+      if not oldest or since < oldest then oldest, id = since, string.sub(entry, 1, 22) end
       if since == moment then break end
     end
   end
-  return oldest or moment
+  return oldest or moment, id
 end
 
-local function oldest_ready_ms(queue, fields)
-  local age, ready = -1, 0
+local function oldest_ready(queue, fields)
+  local age, oldest_id, ready = -1, '', 0
   for at = 1, #fields, 2 do
     if fields[at] == 'ready' then ready = tonumber(fields[at + 1]) or 0 end
   end
   for _, list in ipairs(ready > 0 and ready_lists(queue) or {}) do
-    local since = ready_since(KEYS[1] .. 'ready:' .. queue .. ':' .. list)
-    if since then age = math.max(age, 0, now - since) end
+    local since, id = ready_since(KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+    if since and math.max(0, now - since) > age then age, oldest_id = math.max(0, now - since), id or '' end
   end
-  return age
+  return age, oldest_id
 end
 
 local reply = {}
@@ -72,7 +73,9 @@ for _, queue in ipairs(ARGV) do
   budget = budget - 2
   local is_known = #fields > 0 or call('SISMEMBER', KEYS[1] .. 'queues', queue) == 1
   reply[#reply + 1] = is_known and fields
-  reply[#reply + 1] = oldest_ready_ms(queue, fields)
+  local age, oldest_id = oldest_ready(queue, fields)
+  reply[#reply + 1] = age
+  reply[#reply + 1] = oldest_id
   if budget <= 0 then break end
 end
 return reply

@@ -199,9 +199,9 @@ class ShardClient:
 
     def queue(self, name: str = "default") -> Queue:
         """The shard's part of a queue."""
-        ((_, fields, age_ms),) = self.engine.run(queue.get_queues(self.shard, [name]))
+        ((_, fields, age_ms, oldest_id),) = self.engine.run(queue.get_queues(self.shard, [name]))
         assert fields is not None
-        return queue.read_queue(name, fields, age_ms)
+        return queue.read_queue(name, fields, age_ms, oldest_id)
 
     def details(self, task_id: str) -> TaskDetails:
         """A task and its surroundings."""

@@ -114,11 +114,13 @@ def test_an_old_task_is_found_behind_a_resumed_or_cancelled_one(client: Client) 
     resumed = client.tasks.enqueue("job").id
     finish_task(client, claim_task(client), "suspend", {"kind": "approval", "key": "go"})
     cancelled = client.tasks.enqueue("job")
-    client.tasks.enqueue("job", id=id_from_an_hour_ago())
+    old = client.tasks.enqueue("job", id=id_from_an_hour_ago())
+    client.tasks.enqueue("another")
     cancelled.cancel()
     client.tasks.approve(resumed)
 
     assert (client.queues.get("default").oldest_ready_ms or 0) >= HOUR_MS
+    assert client.queues.get("default").oldest_ready_id == old.id
 
 
 def test_the_audit_leaves_the_count_of_tasks_that_were_never_added(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import redis_now_ms
 from coordq.base.wording import pluralize
-from coordq.errors import FlowNotFound, TaskNotFound, WaitTimeout
+from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces import rq_jobs
 from coordq.interfaces.cli.views.text_format import json_text
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
@@ -49,7 +49,19 @@ def _tasks(visit: Visit) -> Context:
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
     page = rq_jobs.list_tasks(visit.client, **filters, **paging(visit))
-    return listed(visit, page, filters) | {"is_filtered": bool(filters)}
+    is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
+    oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
+    return listed(visit, page, filters) | {"is_filtered": bool(filters), "oldest": oldest}
+
+
+def _oldest(visit: Visit, queue: str) -> Context:
+    """Says why the oldest ready task of a queue waits. A backlog may hide it in the list."""
+    tasks = visit.client.tasks
+    with suppress(NotFound):
+        task_id = visit.client.queues.get(queue).oldest_ready_id
+        if task_id and (task := tasks.get(task_id, load_blobs=False)).state == "ready":
+            return {"task": task, "why": tasks.why(task_id)}
+    return {}
 
 
 def _task(visit: Visit) -> Context:

@@ -54,6 +54,8 @@ class Queue(JSONFields):
     reclaimed: int
     oldest_ready_ms: int | None
     """Age of the oldest ready task; None: nothing is ready."""
+    oldest_ready_id: str = ""
+    """The id of that task; empty if it is not known."""
 
     @property
     def backlog(self) -> int:
@@ -112,7 +114,9 @@ _COUNTERS: Final = (
 )
 
 
-def read_queue(name: str, flat_fields: list[bytes], oldest_ms: int) -> Queue:
+def read_queue(
+    name: str, flat_fields: list[bytes], oldest_ms: int, oldest_id: bytes = b""
+) -> Queue:
     """Read the HASH of a queue. oldest_ms: -1 when nothing is ready."""
     fields = {flat_fields[at]: flat_fields[at + 1] for at in range(0, len(flat_fields), 2)}
     try:
@@ -136,6 +140,7 @@ def read_queue(name: str, flat_fields: list[bytes], oldest_ms: int) -> Queue:
         max_bytes=max_bytes,
         **counters,
         oldest_ready_ms=None if oldest_ms < 0 else oldest_ms,
+        oldest_ready_id=oldest_id.decode(errors="replace"),
     )
 
 
@@ -185,14 +190,16 @@ def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, b
     )
 
 
-def get_queues(shard: int, names: Sequence[str]) -> Call[list[tuple[str, list[bytes] | None, int]]]:
+def get_queues(
+    shard: int, names: Sequence[str]
+) -> Call[list[tuple[str, list[bytes] | None, int, bytes]]]:
     """Read up to 100 queues: for each the arguments of `read_queue`.
 
     The reply ends early if they are large. The fields of a queue that the shard lacks are None.
     """
 
-    def read(reply: Any) -> list[tuple[str, list[bytes] | None, int]]:
-        return list(zip(names, reply[::2], reply[1::2], strict=False))
+    def read(reply: Any) -> list[tuple[str, list[bytes] | None, int, bytes]]:
+        return list(zip(names, reply[::3], reply[1::3], reply[2::3], strict=False))
 
     return Call("tasks/get_queues", shard, tuple(names), read)
 
@@ -212,7 +219,7 @@ def merge_queues(parts: list[Queue]) -> Queue:
     """Combine the parts of a queue that its shards hold."""
     if len(parts) == 1:
         return parts[0]
-    ages = [part.oldest_ready_ms for part in parts if part.oldest_ready_ms is not None]
+    oldest = max(parts, key=lambda one: -1 if one.oldest_ready_ms is None else one.oldest_ready_ms)
     return Queue(
         name=parts[0].name,
         paused=any(part.paused for part in parts),
@@ -220,5 +227,6 @@ def merge_queues(parts: list[Queue]) -> Queue:
         fair=all(part.fair for part in parts),
         **{key: sum(getattr(part, key) for part in parts) for key in _COUNTERS},
         **{key: max(getattr(part, key) for part in parts) for key in _SETTINGS},
-        oldest_ready_ms=max(ages, default=None),
+        oldest_ready_ms=oldest.oldest_ready_ms,
+        oldest_ready_id=oldest.oldest_ready_id,
     )

@@ -20,6 +20,7 @@ from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
 
 PAGE: Final = 100
+_Row = tuple[str, list[bytes], int, bytes]
 
 
 async def read_stats(engine: AsyncEngine) -> NamespaceStats:
@@ -53,14 +54,14 @@ async def find_queue(engine: AsyncEngine, name: str) -> Queue | None:
     return calls.merge_queues(parts) if parts else None
 
 
-async def _read_rows(engine: AsyncEngine, names: list[str]) -> list[tuple[str, list[bytes], int]]:
+async def _read_rows(engine: AsyncEngine, names: list[str]) -> list[_Row]:
     """Reads the arguments of `read_queue` from each shard that knows one of these queues."""
-    rows: list[tuple[str, list[bytes], int]] = []
+    rows: list[_Row] = []
     for shard in range(engine.shards):
         done = 0
         while done < len(names):
             page = await engine.run(calls.get_queues(shard, names[done : done + PAGE]))
-            rows += [(name, fields, age) for name, fields, age in page if fields is not None]
+            rows += [(name, own, age, task) for name, own, age, task in page if own is not None]
             done += len(page)
     return rows
 

@@ -19,6 +19,7 @@ from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues.calls import NamespaceStats, Queue, WorkerView
 
 PAGE: Final = 100
+_Row = tuple[str, list[bytes], int, bytes]
 
 
 def read_stats(engine: Engine) -> NamespaceStats:
@@ -52,14 +53,14 @@ def find_queue(engine: Engine, name: str) -> Queue | None:
     return calls.merge_queues(parts) if parts else None
 
 
-def _read_rows(engine: Engine, names: list[str]) -> list[tuple[str, list[bytes], int]]:
+def _read_rows(engine: Engine, names: list[str]) -> list[_Row]:
     """Reads the arguments of `read_queue` from each shard that knows one of these queues."""
-    rows: list[tuple[str, list[bytes], int]] = []
+    rows: list[_Row] = []
     for shard in range(engine.shards):
         done = 0
         while done < len(names):
             page = engine.run(calls.get_queues(shard, names[done : done + PAGE]))
-            rows += [(name, fields, age) for name, fields, age in page if fields is not None]
+            rows += [(name, own, age, task) for name, own, age, task in page if own is not None]
             done += len(page)
     return rows
 
