@@ -7,8 +7,10 @@ import re
 
 import pytest
 
-from coordq import Client
+from coordq import Agent, Client
+from coordq.testing import InProcessWorker
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -32,3 +34,19 @@ def test_a_backlog_does_not_hide_the_oldest_task(
     assert oldest.id in dashboard.content(link, dashboard.cookie())
     assert client.tasks.why(oldest.id).replace("`", "") in read(dashboard, link)
     assert "No matching task" in read(dashboard, "/tasks?state=ready&queue=unknown")
+
+
+def test_the_overview_names_a_limit_that_holds_tasks_back(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """Such tasks have left their ready list, so the age of the queue does not tell of them."""
+    agent = Agent("caller")
+    agent.task(name="job")(lambda: None)
+    client.limits.set("openai", rate="1/hour")
+    client.limits.set("unused", rate="1/hour")
+    client.tasks.enqueue_many([("job", {})] * 3, limits=["openai"])
+
+    with InProcessWorker(client, agent):
+        wait_until(lambda: client.limits.get("openai").waiting == 2)
+
+    assert "Tasks wait for the limit openai2 tasks may not start yet." in read(dashboard, "/")

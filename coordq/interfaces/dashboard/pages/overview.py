@@ -30,6 +30,7 @@ def _overview(visit: Visit) -> Context:
         "paused": [queue for queue in waiting if queue.paused],
         "full": [queue for queue in waiting if 0 < queue.max_backlog <= queue.backlog],
         "slow": [one for one in waiting if not one.paused and (one.oldest_ready_ms or 0) > slow_ms],
+        "limits": [one for one in visit.shared(client.limits.list) if one.waiting],
         "fleet": visit.shared(client.fleet.status),
         "approvals": visit.shared(client.tasks.approvals),
         "breakers": [one for one in visit.shared(client.breakers.list) if one.state == "open"],
