@@ -9,6 +9,7 @@ import pytest
 
 from coordq import Agent, Client
 from coordq.testing import InProcessWorker
+from tests.fixtures.commands import end
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 from tests.waiting import wait_until
 
@@ -50,3 +51,16 @@ def test_the_overview_names_a_limit_that_holds_tasks_back(
         wait_until(lambda: client.limits.get("openai").waiting == 2)
 
     assert "Tasks wait for the limit openai2 tasks may not start yet." in read(dashboard, "/")
+
+
+def test_a_group_says_that_it_has_several_messages(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """Otherwise somebody deletes the tasks that got a 503, and takes them all for a 404."""
+    for message in ("HTTP 503", "HTTP 404", "HTTP 404", "disk full", "disk full"):
+        end(client, client.tasks.enqueue("job").id, "failed", message)
+
+    text = read(dashboard, "/dead-letters")
+
+    assert "and 1 message with other numbers or ids" in text
+    assert text.count("with other numbers") == 1

@@ -142,6 +142,8 @@ class ErrorGroup(JSONFields):
     """The names of the tasks, the most frequent first; at most 10."""
     newest_ms: int
     oldest_ms: int
+    messages: int
+    """How many different messages it has."""
 
 
 def group_key(kind: str, message: str) -> str:
@@ -162,10 +164,8 @@ def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     groups = []
     for key, own in members.items():
         names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))
-        newest, oldest = own[0], own[-1]
-        groups.append(
-            ErrorGroup(key, *newest.error, len(own), names, newest.since_ms, oldest.since_ms)
-        )
+        times, messages = (own[0].since_ms, own[-1].since_ms), len({row.error for row in own})
+        groups.append(ErrorGroup(key, *own[0].error, len(own), names, *times, messages))
     return sorted(groups, key=lambda group: -group.count)
 
 
