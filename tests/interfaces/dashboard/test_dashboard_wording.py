@@ -64,3 +64,11 @@ def test_a_group_says_that_it_has_several_messages(
 
     assert "and 1 message with other numbers or ids" in text
     assert text.count("with other numbers") == 1
+
+
+def test_a_text_is_not_shortened_into_a_longer_one() -> None:
+    """The note about what was left out takes room too."""
+    rendering = pytest.importorskip("coordq.interfaces.dashboard.rendering")
+
+    assert rendering.shorten("x" * 203, 200) == "x" * 203
+    assert "100 more characters" in rendering.shorten("x" * 300, 200)
