@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from coordq import Agent, Client
+from coordq import Agent, Client, Flow
 from coordq.testing import InProcessWorker
 from tests.fixtures.commands import end
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
@@ -72,3 +72,15 @@ def test_a_text_is_not_shortened_into_a_longer_one() -> None:
 
     assert rendering.shorten("x" * 203, 200) == "x" * 203
     assert "100 more characters" in rendering.shorten("x" * 300, 200)
+
+
+def test_an_approval_of_a_flow_has_the_name_of_the_flow(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """The question alone does not say what would be shipped."""
+    flow = Flow("release")
+    flow.approval("ship", "Ship it?")
+    client.flows.run(flow)
+
+    assert "release in the flow release" in read(dashboard, "/approvals")
+    assert "coordq.approval" not in read(dashboard, "/")

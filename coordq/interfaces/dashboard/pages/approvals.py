@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
+from coordq.errors import FlowNotFound
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 
 
 def _approvals(visit: Visit) -> Context:
-    return {"requests": visit.slice(visit.shared(visit.client.tasks.approvals))}
+    requests, flows = visit.slice(visit.shared(visit.client.tasks.approvals)), {}
+    for flow_id in {request.flow_id for request in requests.rows if request.flow_id}:
+        with suppress(FlowNotFound):
+            flows[flow_id] = visit.client.flows.get(flow_id, steps=False).name
+    return {"requests": requests, "flows": flows}
 
 
 def _answer(visit: Visit) -> str:
