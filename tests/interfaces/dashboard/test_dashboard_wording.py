@@ -9,9 +9,10 @@ import pytest
 
 from coordq import Agent, Client, Flow
 from coordq.testing import InProcessWorker
-from tests.fixtures.commands import end
+from tests.fixtures.commands import end, failure
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, finish_task
 
 pytestmark = pytest.mark.integration
 
@@ -84,3 +85,14 @@ def test_an_approval_of_a_flow_has_the_name_of_the_flow(
 
     assert "release in the flow release" in read(dashboard, "/approvals")
     assert "coordq.approval" not in read(dashboard, "/")
+
+
+def test_a_task_that_waits_shows_its_failed_attempts(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """A wait gives its attempt back, so "Attempt 1" would stand beside steps of the second."""
+    task_id = client.tasks.enqueue("job").id
+    finish_task(client, claim_task(client), "retry", failure("overloaded"))
+    finish_task(client, claim_task(client), "suspend", {"kind": "approval", "key": "go"})
+
+    assert "Failed attempts1" in read(dashboard, f"/tasks/show?id={task_id}")
