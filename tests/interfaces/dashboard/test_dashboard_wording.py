@@ -43,7 +43,10 @@ def test_the_overview_names_a_limit_that_holds_tasks_back(
 ) -> None:
     """Such tasks have left their ready list, so the age of the queue does not tell of them."""
     agent = Agent("caller")
-    agent.task(name="job")(lambda: None)
+
+    @agent.task
+    def job() -> None: ...
+
     client.limits.set("openai", rate="1/hour")
     client.limits.set("unused", rate="1/hour")
     client.tasks.enqueue_many([("job", {})] * 3, limits=["openai"])
