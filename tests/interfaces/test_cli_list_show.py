@@ -20,8 +20,8 @@ from coordq.interfaces.cli.views.tasks import (
     TASK_COLUMNS,
     worker_columns,
 )
-from coordq.interfaces.cli.views.text_format import format_size, json_text
 from coordq.interfaces.cli.work.tasks.list_show import new_lines
+from coordq.interfaces.text_format import format_size, json_text
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from coordq.work.tasks.calls.task_data import append_output

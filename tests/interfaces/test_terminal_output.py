@@ -17,7 +17,7 @@ from coordq import Client
 from coordq.base.terminal import write_lines
 from coordq.interfaces.cli.views.table import Columns, print_rich, table
 from coordq.interfaces.cli.views.tasks import TASK_COLUMNS
-from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.text_format import json_text
 from tests.fixtures.commands import Shell, end
 
 Capture = pytest.CaptureFixture[str]

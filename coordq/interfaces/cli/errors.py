@@ -12,7 +12,7 @@ from coordq.base import settings
 from coordq.base.terminal import continued_lines, traceback_lines
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.views.table import print_text
-from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.text_format import json_text
 
 INTERRUPTED = 130
 

@@ -13,7 +13,7 @@ from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_text
-from coordq.interfaces.cli.views.text_format import json_text
+from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.builtin_names import VERDICT
 
 if TYPE_CHECKING:

@@ -23,13 +23,13 @@ from starlette.staticfiles import StaticFiles
 
 from coordq._sync.client import Client
 from coordq.errors import CoordqError, InvalidInput, InvalidOption, NotFound, RedisUnreachable
-from coordq.interfaces.cli.views.text_format import json_text
 from coordq.interfaces.dashboard.access import SECURITY_HEADERS, is_from_own_page
 from coordq.interfaces.dashboard.cache import ReadCache
 from coordq.interfaces.dashboard.page import Page, Params, Visit
 from coordq.interfaces.dashboard.pages import ACTIONS, NAVIGATION, PAGES
 from coordq.interfaces.dashboard.rendering import TEMPLATES, digest
 from coordq.interfaces.http_server import MAX_BODY_BYTES, Caller
+from coordq.interfaces.text_format import json_text
 
 FIRST_BYTE_S: Final = 0.12
 """A page that takes longer is sent without its content, which the browser then asks for."""

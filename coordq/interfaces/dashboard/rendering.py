@@ -18,8 +18,8 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
-from coordq.interfaces.cli.views.text_format import format_size, json_text, value_text
 from coordq.interfaces.dashboard.page import PAGE_SIZE
+from coordq.interfaces.text_format import format_size, json_text, value_text
 
 TEXT_MAX: Final = 400
 BLOCK_MAX: Final = 20_000

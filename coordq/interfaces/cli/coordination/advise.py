@@ -9,7 +9,7 @@ import click
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import Cell, Fields, print_fields, print_json, print_text
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq.coordination.advice.advice import ConsensusAdvice

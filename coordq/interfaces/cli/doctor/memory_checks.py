@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from coordq.base import settings
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
-from coordq.interfaces.cli.views.text_format import one_line
+from coordq.interfaces.text_format import one_line
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

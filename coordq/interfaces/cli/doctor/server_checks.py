@@ -20,7 +20,7 @@ from coordq.interfaces.cli.doctor import (
     task_checks,
 )
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, Grade, finding
-from coordq.interfaces.cli.views.text_format import format_number, format_size, one_line
+from coordq.interfaces.text_format import format_number, format_size, one_line
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import reason_option, user_name
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
-from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
+from coordq.interfaces.text_format import format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.breakers.calls import BreakerView

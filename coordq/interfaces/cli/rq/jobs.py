@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from coordq.base.terminal import printable
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_block, print_fields, print_json
-from coordq.interfaces.cli.views.text_format import format_time, one_line
+from coordq.interfaces.text_format import format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.integrations.rq.model import RQJob

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.interfaces.cli.views.rates import duration_text, percent_text, rate_text
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
-from coordq.interfaces.cli.views.text_format import (
+from coordq.interfaces.text_format import (
     format_age,
     format_number,
     format_time,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
-from coordq.interfaces.cli.views.text_format import one_line
+from coordq.interfaces.text_format import one_line
 
 if TYPE_CHECKING:
     from coordq.work.tasks.events.model import Event

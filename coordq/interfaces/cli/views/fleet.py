@@ -10,7 +10,7 @@ from coordq.base.untrusted_data import has_shape
 from coordq.interfaces.cli.views.rates import WORST_FIRST, health_text
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.tasks import HEALTH_STYLES
-from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
+from coordq.interfaces.text_format import format_age, format_number, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerStatus

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.views.table import (
     print_drawing,
 )
 from coordq.interfaces.cli.views.tasks import note, state_cell
-from coordq.interfaces.cli.views.text_format import format_age, format_number, format_time, one_line
+from coordq.interfaces.text_format import format_age, format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.work.flows.status.view import FlowView, StepView

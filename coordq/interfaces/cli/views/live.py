@@ -27,8 +27,8 @@ from coordq.interfaces.cli.views.tasks import (
     summary_line,
     worker_columns,
 )
-from coordq.interfaces.cli.views.text_format import format_number
 from coordq.interfaces.rq_jobs import name_jobs, stats_with_jobs
+from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

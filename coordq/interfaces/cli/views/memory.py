@@ -12,7 +12,7 @@ from coordq.interfaces.cli.views.table import (
     print_block,
     print_fields,
 )
-from coordq.interfaces.cli.views.text_format import format_age, format_time, one_line, value_text
+from coordq.interfaces.text_format import format_age, format_time, one_line, value_text
 
 if TYPE_CHECKING:
     from coordq.coordination.memory.model import MemoryEntry

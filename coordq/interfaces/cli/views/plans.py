@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.views.table import Column, Columns, Fields
-from coordq.interfaces.cli.views.text_format import format_size, format_time, json_text, one_line
+from coordq.interfaces.text_format import format_size, format_time, json_text, one_line
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.calls import PlanInfo

@@ -11,7 +11,7 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.interfaces.cli.views.flows import outcome_counts
 from coordq.interfaces.cli.views.tasks import progress_line, state_cell
-from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
+from coordq.interfaces.text_format import format_number, format_time, one_line
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:

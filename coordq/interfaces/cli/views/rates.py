@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.views.table import Cell
-from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
+from coordq.interfaces.text_format import format_age, format_number, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.supervisor.membership.status import FleetStatus

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields, print_table
 from coordq.interfaces.cli.views.tasks import state_cell
-from coordq.interfaces.cli.views.text_format import format_number, format_time, json_text, one_line
+from coordq.interfaces.text_format import format_number, format_time, json_text, one_line
 
 if TYPE_CHECKING:
     from coordq.work.schedules.calls import ScheduleRun, ScheduleView

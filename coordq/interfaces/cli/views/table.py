@@ -9,7 +9,7 @@ from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordq.base.terminal import Line, printable, write_lines
-from coordq.interfaces.cli.views.text_format import format_number, json_text
+from coordq.interfaces.text_format import format_number, json_text
 
 T = TypeVar("T")
 GAP: Final = 2

@@ -17,7 +17,7 @@ from coordq.interfaces.cli.views.table import (
     print_block,
     print_fields,
 )
-from coordq.interfaces.cli.views.text_format import (
+from coordq.interfaces.text_format import (
     format_age,
     format_number,
     format_size,

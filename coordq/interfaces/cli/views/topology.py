@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names
 from coordq.interfaces.cli.views.table import Cell, Fields
-from coordq.interfaces.cli.views.text_format import format_number, format_time, one_line
+from coordq.interfaces.text_format import format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.topology.calls import TopologyVersion

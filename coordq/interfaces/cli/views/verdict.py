@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from coordq.interfaces.cli.views.table import Fields
-from coordq.interfaces.cli.views.text_format import json_text, value_text
+from coordq.interfaces.text_format import json_text, value_text
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.model import Verdict

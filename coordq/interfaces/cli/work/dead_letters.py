@@ -20,13 +20,13 @@ from coordq.interfaces.cli.shared_options import (
     yes_option,
 )
 from coordq.interfaces.cli.views.table import Column, Columns
-from coordq.interfaces.cli.views.text_format import format_age
 from coordq.interfaces.cli.work.tasks.list_show import (
     cursor_option,
     filter_options,
     print_page,
     read_filters,
 )
+from coordq.interfaces.text_format import format_age
 
 if TYPE_CHECKING:
     from coordq.work.tasks.listing.model import ErrorGroup

@@ -28,7 +28,7 @@ from coordq.interfaces.cli.views.table import (
     print_table,
     print_text,
 )
-from coordq.interfaces.cli.views.text_format import value_text
+from coordq.interfaces.text_format import value_text
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import given_options
 from coordq.interfaces.cli.views.table import Column, Columns, Fields
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq.work.limits.calls import LimitView

@@ -12,11 +12,11 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields
-from coordq.interfaces.cli.views.text_format import format_number
 from coordq.interfaces.cli.work.audit import audit_command
 from coordq.interfaces.cli.work.dead_letters import dead_letter_command
 from coordq.interfaces.cli.work.limits import limit_command
 from coordq.interfaces.cli.work.tenants import tenant_command
+from coordq.interfaces.text_format import format_number
 
 AMOUNT: Final = click.IntRange(min=0)
 

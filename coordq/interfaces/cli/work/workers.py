@@ -20,7 +20,7 @@ from coordq.interfaces.cli.views.tasks import (
     QUEUE_COUNTERS,
     worker_columns,
 )
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.text_format import format_number
 
 
 @click.group("workers", cls=CLIGroup, invoke_without_command=True)

@@ -11,7 +11,6 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, TaskNotFound, WaitTimeout
 from coordq.interfaces import rq_jobs
-from coordq.interfaces.cli.views.text_format import json_text
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
     fixed_times,
@@ -20,6 +19,7 @@ from coordq.interfaces.dashboard.pages.filters import (
     read_filters,
     until_now,
 )
+from coordq.interfaces.text_format import json_text
 from coordq.work.tasks.model import TaskState
 
 if TYPE_CHECKING:

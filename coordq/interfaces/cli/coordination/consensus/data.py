@@ -14,7 +14,7 @@ from coordq.interfaces.cli.consensus_option import consensus_option, open_consen
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import read_input
 from coordq.interfaces.cli.views.table import Column, Columns, print_json_line, print_text
-from coordq.interfaces.cli.views.text_format import json_text, value_text
+from coordq.interfaces.text_format import json_text, value_text
 
 _store_options = option_group(
     option("--group NAME", "A group with its own keys, logs and leaders; eu/west is within eu."),

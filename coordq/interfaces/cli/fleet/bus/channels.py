@@ -19,7 +19,7 @@ from coordq.interfaces.cli.views.table import (
     failure_count,
     print_json,
 )
-from coordq.interfaces.cli.views.text_format import format_age, format_number, format_size, one_line
+from coordq.interfaces.text_format import format_age, format_number, format_size, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.calls.queries import (

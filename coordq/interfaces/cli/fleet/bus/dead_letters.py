@@ -18,7 +18,7 @@ from coordq.interfaces.cli.shared_options import (
     yes_option,
 )
 from coordq.interfaces.cli.views.table import Column, Columns
-from coordq.interfaces.cli.views.text_format import format_time, one_line
+from coordq.interfaces.text_format import format_time, one_line
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

@@ -26,7 +26,7 @@ from coordq.interfaces.cli.fleet.bus.sessions import session_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.views.table import print_json_line, print_text
-from coordq.interfaces.cli.views.text_format import format_time_of_day, one_line, value_text
+from coordq.interfaces.text_format import format_time_of_day, one_line, value_text
 
 if TYPE_CHECKING:
     from coordq.fleet.bus.model import Message

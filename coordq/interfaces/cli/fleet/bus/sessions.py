@@ -23,7 +23,7 @@ from coordq.interfaces.cli.views.table import (
     print_json_line,
     print_text,
 )
-from coordq.interfaces.cli.views.text_format import (
+from coordq.interfaces.text_format import (
     format_age,
     format_number,
     format_size,

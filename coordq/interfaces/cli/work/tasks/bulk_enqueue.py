@@ -25,7 +25,7 @@ from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_options import apply_quorum, from_file
 from coordq.interfaces.cli.views.table import print_text
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

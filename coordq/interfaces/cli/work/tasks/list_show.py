@@ -32,8 +32,8 @@ from coordq.interfaces.cli.views.tasks import (
     step_line,
     task_fields,
 )
-from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
+from coordq.interfaces.text_format import value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
