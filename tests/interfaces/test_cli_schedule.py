@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from coordq import Client
-from coordq.interfaces.cli.views.schedules import when
 from coordq.work.schedules.model import make_schedule
 from tests.fixtures.commands import Shell, end
 
@@ -190,4 +189,4 @@ def test_unreadable_schedule_is_listed_and_deleted(shell: Shell, client: Client)
 )
 def test_intervals(every: float, words: str) -> None:
     """Without unnecessary zeros."""
-    assert when(make_schedule("s", "job", every=every)) == words
+    assert make_schedule("s", "job", every=every).describe() == words

@@ -9,14 +9,14 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from zlib import crc32
 
-from coordq.base.durations import parse_duration
+from coordq.base.durations import format_duration, parse_duration
 from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidInput
-from coordq.work.schedules.occurrences import check_cron, time_zone
+from coordq.work.schedules.occurrences import check_cron, explain_cron, time_zone
 from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.options import DEFAULTS, DURATION_MAX_S, make_template
 from coordq.work.tasks.payload import dump_args
@@ -75,6 +75,12 @@ class Schedule(JSONFields):
         if not self.declared_by:
             del fields["declared_by"]
         return json.dumps(fields, sort_keys=True, separators=(",", ":"))
+
+    def describe(self) -> str:
+        """When it fires, such as "every 5m" or "At 09:00 on Monday, Europe/Berlin"."""
+        if self.every_ms:
+            return f"every {format_duration(self.every_ms)}"
+        return f"{explain_cron(self.cron)}, {self.tz}" if self.cron else "?"
 
     def occurrence_time(self, occurrence_ms: int) -> datetime:
         """An occurrence as a datetime in the schedule's time zone."""

@@ -95,6 +95,11 @@ def check_cron(text: object) -> str:
     return expression
 
 
+def explain_cron(expression: str) -> str:
+    """A valid cron expression in words: At 09:00 on Monday through Friday."""
+    return CronSim(expression, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
+
+
 def _check_steps(text: str, expression: str) -> None:
     for field, part in zip(FIELDS, expression.upper().split(), strict=True):
         for term in part.split(","):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.engine.call import Call
@@ -30,6 +30,8 @@ from coordq.fleet.supervisor.membership.partition import Partition, read_detecto
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
 from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker
 from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
+
+WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +118,12 @@ class FleetStatus:
         for worker in self.workers:
             zones.setdefault(worker.zone, Counter())[worker.health.value] += 1
         return {zone: dict(zones[zone]) for zone in sorted(zones)}
+
+    def least_healthy_first(self) -> list[WorkerStatus]:
+        """The workers, sorted by health, zone and name."""
+        return sorted(
+            self.workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
+        )
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""

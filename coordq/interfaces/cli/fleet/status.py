@@ -13,7 +13,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
 from coordq.interfaces.cli.views.agents import PING_COLUMNS
-from coordq.interfaces.cli.views.fleet import FLEET_COLUMNS, fleet_fields, least_healthy_first
+from coordq.interfaces.cli.views.fleet import FLEET_COLUMNS, fleet_fields
 from coordq.interfaces.cli.views.table import print_fields, print_json, print_table, print_text
 
 SECTIONS: Final = {
@@ -70,7 +70,7 @@ def status_command(cli: GlobalOptions) -> None:
         return
     print_fields(fleet_fields(status))
     print_text("")
-    print_table(FLEET_COLUMNS, least_healthy_first(status.workers), empty="There are no workers.")
+    print_table(FLEET_COLUMNS, status.least_healthy_first(), empty="There are no workers.")
 
 
 @click.command("ping", cls=CLICommand)

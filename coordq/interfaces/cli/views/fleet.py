@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.untrusted_data import has_shape
-from coordq.interfaces.cli.views.rates import WORST_FIRST, health_text
+from coordq.interfaces.cli.views.rates import health_text
 from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields
 from coordq.interfaces.cli.views.tasks import HEALTH_STYLES
 from coordq.interfaces.text_format import format_age, format_number, one_line
@@ -89,10 +88,3 @@ def _group(group: dict[str, Any]) -> str:
     state = group.get("state", "running")
     note = "" if state == "running" else f" ({state})"
     return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"
-
-
-def least_healthy_first(workers: Iterable[WorkerStatus]) -> list[WorkerStatus]:
-    """The workers in the order of the table."""
-    return sorted(
-        workers, key=lambda one: (WORST_FIRST.index(one.health.value), one.zone, one.name)
-    )

@@ -17,7 +17,6 @@ NO_SUPERVISOR: Final = (
     "no supervisor runs, so rates are not measured; tasks run all the same. "
     "Start one: `coordq supervisor`"
 )
-WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
 
 
 def fleet_lines(status: FleetStatus) -> list[Cell]:
@@ -56,6 +55,8 @@ def _health_line(status: FleetStatus) -> Cell:
 
 def health_text(counts: Mapping[str, int]) -> str:
     """How many workers are in which health, the worst first: `1 dead, 3 healthy`."""
+    from coordq.fleet.supervisor.membership.status import WORST_FIRST
+
     return ", ".join(f"{counts[health]} {health}" for health in WORST_FIRST if health in counts)
 
 

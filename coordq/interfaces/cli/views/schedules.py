@@ -13,31 +13,18 @@ from coordq.interfaces.text_format import format_number, format_time, json_text,
 
 if TYPE_CHECKING:
     from coordq.work.schedules.calls import ScheduleRun, ScheduleView
-    from coordq.work.schedules.model import Schedule
 
 _STYLES: Final = {"paused": "yellow", "unreadable": "bold red", "over": "dim"}
 SCHEDULE_COLUMNS: Final[Columns[ScheduleView]] = (
     Column("Schedule", lambda view: view.name),
     Column("Task", lambda view: view.schedule.task, drop=4),
-    Column("When", lambda view: when(view.schedule), truncate=True),
+    Column("When", lambda view: view.schedule.describe(), truncate=True),
     Column("Next", lambda view: _local_time(view, view.next_ms) or "-", drop=1),
     Column("Last", lambda view: _local_time(view, view.last_ms) or "-", drop=2),
     Column("Runs", lambda view: view.fired, right=True, drop=5),
     Column("Skipped", lambda view: view.skipped + view.missed_occurrences, right=True, drop=6),
     Column("State", lambda view: Cell(view.state, _STYLES.get(view.state, "")), drop=3),
 )
-
-
-def when(schedule: Schedule) -> str:
-    """When it fires: every 5m; At 09:00 on Monday through Friday, Europe/Berlin."""
-    if schedule.every_ms:
-        return f"every {format_duration(schedule.every_ms)}"
-    if not schedule.cron:
-        return "?"
-    from cronsim import CronSim
-
-    text = CronSim(schedule.cron, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
-    return f"{text}, {schedule.tz}"
 
 
 def _local_time(view: ScheduleView, ms: int | None) -> str:
@@ -53,7 +40,7 @@ def schedule_fields(view: ScheduleView, next_runs: Sequence[datetime]) -> Fields
         ("state", Cell(view.state, _STYLES.get(view.state, ""))),
         ("task", schedule.task),
         ("args", one_line(json_text(schedule.args))),
-        ("when", when(schedule)),
+        ("when", schedule.describe()),
         ("overlap", schedule.overlap),
         ("missed", schedule.missed),
         ("runs", format_number(view.fired)),

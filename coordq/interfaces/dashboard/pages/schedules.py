@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordq.interfaces.cli.views.schedules import when
 from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 from coordq.work.schedules.operations import NO_SUPERVISOR
 
@@ -14,7 +13,7 @@ def _schedules(visit: Visit) -> Context:
     found = [one for one in views if wanted in f"{one.name} {one.schedule.task}".casefold()]
     found.sort(key=lambda view: not view.problem)
     notice = NO_SUPERVISOR if any(view.warning == NO_SUPERVISOR for view in views) else ""
-    return {"schedules": visit.slice(found), "notice": notice, "when": when}
+    return {"schedules": visit.slice(found), "notice": notice}
 
 
 def _pause(visit: Visit) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from coordq.interfaces.cli.views.fleet import least_healthy_first
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 
 VERSIONS: Final = ("version", "code_version")
@@ -15,7 +14,7 @@ def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
     infos = {one.name: one.info for one in visit.shared(visit.client.workers.list)}
     wanted, found = visit.params["q"].strip().casefold(), []
-    for worker in least_healthy_first(fleet.workers):
+    for worker in fleet.least_healthy_first():
         info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
         texts = (info.get(name, "") for name in ("host", "queues", *VERSIONS))
         matches = wanted in " ".join(map(str, (worker.name, *texts))).casefold()
