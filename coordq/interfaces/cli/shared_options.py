@@ -84,14 +84,22 @@ def confirm(question: str, *, yes: bool) -> None:
         raise click.exceptions.Exit(1)
 
 
-def confirm_count(cli: GlobalOptions, verb: str, noun: str, count: int, **flags: bool) -> None:
-    """Ask before changing `count` things, or print and exit. flags: yes, dry_run and exact."""
-    exact = flags.get("exact", True)
+def confirm_count(
+    cli: GlobalOptions,
+    verb: str,
+    noun: str,
+    count: int,
+    *,
+    yes: bool,
+    dry_run: bool,
+    exact: bool = True,
+) -> None:
+    """Ask before changing `count` things. With `dry_run`, print the count and exit instead."""
     action = f"{verb} {'' if exact else 'at least '}{pluralize(count, noun)}"
-    if flags["dry_run"]:
+    if dry_run:
         cli.print({"count": count, "exact": exact}, f"would {action.lower()}")
         raise click.exceptions.Exit(0)
-    confirm(f"{action}?", yes=flags["yes"])
+    confirm(f"{action}?", yes=yes)
 
 
 def user_name(default: str = "operator") -> str:

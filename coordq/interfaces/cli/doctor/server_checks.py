@@ -284,7 +284,7 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
             yield f"{queue.name} is paused with {ready}"
         elif queue.ready and queue.name not in {*served, PLAN_ITEMS_QUEUE}:
             yield f"no worker runs tasks of {queue.name}, which has {ready}"
-        if queue.max_backlog and queue.backlog >= queue.max_backlog:
+        if queue.is_full:
             waiting, high = format_number(queue.backlog), format_number(queue.max_backlog)
             yield f"{queue.name} is full: {waiting} of {high} tasks"
 

@@ -28,7 +28,7 @@ def _overview(visit: Visit) -> Context:
     return {
         "stats": stats,
         "paused": [queue for queue in waiting if queue.paused],
-        "full": [queue for queue in waiting if 0 < queue.max_backlog <= queue.backlog],
+        "full": [queue for queue in waiting if queue.is_full],
         "slow": [one for one in waiting if not one.paused and (one.oldest_ready_ms or 0) > slow_ms],
         "fleet": visit.shared(client.fleet.status),
         "approvals": visit.shared(client.tasks.approvals),

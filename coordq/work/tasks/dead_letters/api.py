@@ -15,6 +15,7 @@ from coordq.base import features
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.schema import read_time
 from coordq.errors import FlowNotFound, UnrecognizedData
 from coordq.work.tasks import arguments
 from coordq.work.tasks.calls.queries import by_shard
@@ -116,8 +117,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         """
         wanted = select_dead_letters(**filters)
         if age_ms := int(to_seconds("older_than", older_than) * 1000):
-            clock: builtins.list[bytes] = await self._engine.execute(0, "TIME")
-            now_ms = int(clock[0]) * 1000 + int(clock[1]) // 1000
+            now_ms = read_time(await self._engine.execute(0, "TIME"))
             wanted = replace(wanted, until_ms=min(wanted.until_ms, now_ms - age_ms + 1))
         chosen = await self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0

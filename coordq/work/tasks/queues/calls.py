@@ -60,6 +60,11 @@ class Queue(JSONFields):
         """Ready and scheduled tasks: the number that `max_backlog` limits."""
         return self.ready + self.scheduled
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the backlog has reached `max_backlog`."""
+        return 0 < self.max_backlog <= self.backlog
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerView:

@@ -22,7 +22,7 @@ from coordq.interfaces.cli.shared_options import (
 )
 from coordq.interfaces.cli.views.table import print_json, print_text
 from coordq.interfaces.cli.work.tasks.list_show import (
-    STATES,
+    UNFINISHED,
     filter_options,
     read_filters,
     state_option,
@@ -42,18 +42,26 @@ Outcome = tuple[str, dict[str, Any]]
 @option("--reason TEXT", default="cancelled by request")
 @dry_run_option
 @yes_option
-def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, **flags: Any) -> None:
+def cancel_command(
+    cli: GlobalOptions,
+    *,
+    ids: tuple[str, ...],
+    reason: str,
+    yes: bool,
+    dry_run: bool,
+    **options: Any,
+) -> None:
     """Cancel tasks; running ones are interrupted.
 
     The tasks that they have spawned are cancelled too, unless they are detached. The id of one
     of RQ's jobs stops that job, if a coordq worker runs it. Filters select instead of ids.
     """
-    ask = partial(confirm_count, cli, "Cancel", "task", dry_run=flags.pop("dry_run"))
-    yes, filters = flags.pop("yes"), read_filters(cli, flags)
+    ask = partial(confirm_count, cli, "Cancel", "task", dry_run=dry_run)
+    filters = read_filters(cli, options)
     if bool(ids) == bool(filters):
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
-        states = [one for one in STATES[:5] if filters.get("state", one) == one]  # unfinished
+        states = [one for one in UNFINISHED if filters.get("state", one) == one]
         counts = [cli.client.tasks.count(**dict[str, Any](filters, state=one)) for one in states]
         ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)
         cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)

@@ -40,16 +40,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
 
-STATES: Final = (
-    "waiting",
-    "scheduled",
-    "ready",
-    "running",
-    "suspended",
-    "succeeded",
-    "failed",
-    "cancelled",
-)
+UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
+STATES: Final = (*UNFINISHED, "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
 LIMIT_MAX: Final = 100_000
 FOLLOW_INTERVAL_S: Final = 0.3
@@ -92,11 +84,13 @@ def list_command(cli: GlobalOptions, *, watch: bool, **options: Any) -> None:
 
 def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
     """The options that were given, with durations turned into times by Redis's clock."""
+    from coordq.engine.schema import read_time
+
     given = {name: value for name, value in options.items() if value not in {None, ""}}
     for name, value in given.items():
         if isinstance(value, timedelta):
-            seconds, microseconds = map(int, cli.client.engine.execute(0, "TIME"))
-            given[name] = round(seconds + microseconds / 1e6 - value.total_seconds(), 3)
+            now_ms = read_time(cli.client.engine.execute(0, "TIME"))
+            given[name] = round(now_ms / 1000 - value.total_seconds(), 3)
         elif isinstance(value, datetime):
             given[name] = value.timestamp()
     if "older_than" in given:

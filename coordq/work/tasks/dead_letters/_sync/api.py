@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Unpack
 from coordq.base import features
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, UnrecognizedData
 from coordq.work.tasks import arguments
@@ -113,8 +114,7 @@ class DeadLettersAPI(APIBase):
         """
         wanted = select_dead_letters(**filters)
         if age_ms := int(to_seconds("older_than", older_than) * 1000):
-            clock: builtins.list[bytes] = self._engine.execute(0, "TIME")
-            now_ms = int(clock[0]) * 1000 + int(clock[1]) // 1000
+            now_ms = read_time(self._engine.execute(0, "TIME"))
             wanted = replace(wanted, until_ms=min(wanted.until_ms, now_ms - age_ms + 1))
         chosen = self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0

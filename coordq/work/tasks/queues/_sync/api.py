@@ -10,6 +10,7 @@ from coordq.base.number_validation import whole
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.schema import read_time
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
 from coordq.work.tasks.queues._sync.stats import find_queue, queue_names, read_queues
@@ -43,14 +44,14 @@ class QueuesAPI(APIBase):
         InvalidOption unless `minutes` is from 1 to 1440.
         """
         whole("minutes", minutes, 1, MINUTES_MAX)
-        end = int((self._engine.execute(0, "TIME"))[0]) // 60 + 1
+        end = read_time(self._engine.execute(0, "TIME")) // 60_000 + 1
         hours = range((end - minutes) // 60, (end - 1) // 60 + 1)
-        shards = []
+        stored_hours = []  # of each shard
         for shard in range(self._shards):
             names = [keys.history(keys.root(self._namespace, shard), hour) for hour in hours]
-            shards.append(self._engine.execute(shard, "MGET", *names))
+            stored_hours.append(self._engine.execute(shard, "MGET", *names))
         return [
-            read_minute(minute, [stored[minute // 60 - hours[0]] for stored in shards])
+            read_minute(minute, [stored[minute // 60 - hours[0]] for stored in stored_hours])
             for minute in range(end - minutes, end)
         ]
 
