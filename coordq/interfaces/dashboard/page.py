@@ -66,6 +66,10 @@ class Visit:
         text = urlencode({name: value for name, value in given.items() if value}, errors="replace")
         return escape(quote(self.prefix + (path or self.path)) + (f"?{text}" if text else ""))
 
+    def matches(self, *texts: object) -> bool:
+        """Whether the texts contain the search parameter `q`, ignoring case."""
+        return self.params["q"].strip().casefold() in " ".join(map(str, texts)).casefold()
+
     def shared(self, read: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
         """Calls a method of the client, unless any page has just made the same call."""
         key = (read, args, *options.items())

@@ -9,9 +9,11 @@ from coordq.interfaces.dashboard.pictures import draw_topology
 
 
 def _registry(visit: Visit) -> Context:
-    wanted, agents = visit.params["q"].strip().casefold(), visit.shared(visit.client.agents.list)
-    texts = ((one, " ".join((one.name, one.role, *one.capabilities, *one.tasks))) for one in agents)
-    return {"agents": visit.slice([one for one, text in texts if wanted in text.casefold()])}
+    known = visit.shared(visit.client.agents.list)
+    found = [
+        one for one in known if visit.matches(one.name, one.role, *one.capabilities, *one.tasks)
+    ]
+    return {"agents": visit.slice(found)}
 
 
 def _topology(visit: Visit) -> Context:

@@ -30,9 +30,8 @@ def _flow(visit: Visit) -> Context:
     flow, picture = visit.shared(_read, visit.client, params["id"].strip())
     boxes = (node for node, *_ in picture["boxes"]) if picture else ()
     group = next((node for node in boxes if params["group"] in node.members), None)
-    wanted = params["q"].strip().casefold()
     steps = [flow.by_id[one] for one in group.members] if group else flow.steps
-    steps = [step for step in steps if wanted in f"{step.key} {step.name}".casefold()]
+    steps = [step for step in steps if visit.matches(step.key, step.name)]
     held = _held_step(flow)
     return {
         "flow": flow,

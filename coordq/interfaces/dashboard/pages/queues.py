@@ -10,9 +10,9 @@ from coordq.interfaces.rq_jobs import stats_with_jobs
 
 
 def _queues(visit: Visit) -> Context:
-    client, wanted = visit.client, visit.params["q"].strip().casefold()
+    client = visit.client
     stats = visit.shared(stats_with_jobs, client)
-    queues = [queue for queue in stats.queues if wanted in queue.name.casefold()]
+    queues = [queue for queue in stats.queues if visit.matches(queue.name)]
     if visit.params["sort"] == "backlog":
         queues.sort(key=lambda queue: -queue.backlog)
     elif visit.params["sort"] == "oldest":

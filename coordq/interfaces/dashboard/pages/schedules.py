@@ -9,8 +9,8 @@ from coordq.work.schedules.operations import NO_SUPERVISOR
 
 
 def _schedules(visit: Visit) -> Context:
-    wanted, views = visit.params["q"].strip().casefold(), visit.shared(visit.client.schedules.list)
-    found = [one for one in views if wanted in f"{one.name} {one.schedule.task}".casefold()]
+    views = visit.shared(visit.client.schedules.list)
+    found = [one for one in views if visit.matches(one.name, one.schedule.task)]
     found.sort(key=lambda view: not view.problem)
     notice = NO_SUPERVISOR if any(view.warning == NO_SUPERVISOR for view in views) else ""
     return {"schedules": visit.slice(found), "notice": notice}

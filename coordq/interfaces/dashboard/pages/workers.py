@@ -13,12 +13,11 @@ VERSIONS: Final = ("version", "code_version")
 def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
     infos = {one.name: one.info for one in visit.shared(visit.client.workers.list)}
-    wanted, found = visit.params["q"].strip().casefold(), []
+    found = []
     for worker in fleet.least_healthy_first():
         info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
         texts = (info.get(name, "") for name in ("host", "queues", *VERSIONS))
-        matches = wanted in " ".join(map(str, (worker.name, *texts))).casefold()
-        if matches and visit.params["zone"].strip() in {"", worker.zone}:
+        if visit.matches(worker.name, *texts) and visit.params["zone"].strip() in {"", worker.zone}:
             found.append((worker, info))
     versions = Counter(tuple(str(one.get(key, "")) for key in VERSIONS) for one in infos.values())
     zones = sorted(fleet.zones.items(), key=lambda zone: set(zone[1]) == {"healthy"})
