@@ -17,7 +17,7 @@ from coordq.work.flows.status.view import FlowView, StepView
 def _flows(visit: Visit) -> Context:
     filters = {name: visit.params[name].strip() for name in ("state", "name")}
     found = visit.attempt(visit.slice_of, visit.client.flows.list, **filters)
-    return {"flows": found, "states": STATES}
+    return {"flows": found, "tabs": {"": "All"} | {one: one.capitalize() for one in STATES}}
 
 
 def _read(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:
@@ -32,12 +32,14 @@ def _flow(visit: Visit) -> Context:
     group = next((node for node in boxes if params["group"] in node.members), None)
     steps = [flow.by_id[one] for one in group.members] if group else flow.steps
     steps = [step for step in steps if visit.matches(step.key, step.name)]
-    held = _held_step(flow)
+    held, counts = _held_step(flow), Counter[str](step.state for step in steps)
+    states = sorted({*counts, params["state"]} - {""})
+    tabs = {state: f"{state.capitalize()} {counts[state]:,}" for state in states}
     return {
         "flow": flow,
         "picture": picture,
         "group": group,
-        "counts": Counter(step.state for step in steps),
+        "tabs": {"": f"All {len(steps):,}"} | tabs,
         "steps": visit.slice([step for step in steps if params["state"] in {"", step.state}]),
         "causes": causing_steps(flow) if flow.state == "failed" else [],
         "held": held,

@@ -43,7 +43,8 @@ class _Span:
 
 
 def _tasks(visit: Visit) -> Context:
-    return {"states": list(TaskState), "found": visit.attempt(_find, visit)}
+    tabs = {"": "All"} | {state.value: state.capitalize() for state in TaskState}
+    return {"tabs": tabs, "found": visit.attempt(_find, visit)}
 
 
 def _find(visit: Visit) -> Context:
@@ -88,7 +89,14 @@ def _timeline(visit: Visit, task: Task) -> Context:
     children = visit.slice(list(tasks.children(task.id).items()), "children")
     rows += [_child(visit, key, child_id) for key, child_id in children.rows]
     rows.sort(key=lambda row: row.start_ms or inf)
-    return {"spans": rows, "timeline": visit.slice(rows, "steps"), "children": children}
+    first_ms = rows[0].start_ms if rows else 0
+    return {
+        "timeline": visit.slice(rows, "steps"),
+        "children": children,
+        "first_ms": first_ms,
+        "length_ms": max([1, *(row.start_ms + row.duration_ms - first_ms for row in rows)]),
+        "costliest": max(rows, key=lambda row: row.cost, default=None),
+    }
 
 
 def _child(visit: Visit, key: str, task_id: str) -> _Span:
@@ -100,15 +108,13 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
         return _Span(key)
     starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
     starts += [child.fence / 1000] if child.fence else []  # a fence is the time of a claim
-    start_ms, end_ms = (
-        min(starts, default=0),
-        child.since_ms if child.state.ended else redis_now_ms(),
-    )
+    start_ms = min(starts, default=0)
+    end_ms = child.since_ms if child.state.ended else redis_now_ms()
     took_ms = max(0, end_ms - start_ms) if starts else 0
     return _Span(key, start_ms, took_ms, sum(step.cost for step in steps), task=child)
 
 
-def _download(visit: Visit) -> Context:
+def _task_as_json(visit: Visit) -> Context:
     tasks, task_id = visit.client.tasks, visit.params["id"]
     task = tasks.get(task_id, load_blobs=False).to_json()
     return task | {"steps": tasks.steps(task_id, load_blobs=False), "log": tasks.logs(task_id)}
@@ -170,7 +176,7 @@ def _cancel_many(visit: Visit) -> str:
 PAGES: Final = (
     Page("/tasks", "Tasks", "tasks.html", _tasks),
     Page("/tasks/show", "Task", "task.html", _task),
-    Page("/tasks/json", "Task", None, _download),
+    Page("/tasks/json", "Task", None, _task_as_json),
     Page("/tasks/output", "Output", None, _output, keep_s=OUTPUT_S),
 )
 ACTIONS: Final = {
