@@ -75,7 +75,7 @@ TEMPLATES: Final = Environment(
     lstrip_blocks=True,
     auto_reload=False,
 )
-TEMPLATES.globals["PAGE_SIZE"] = PAGE_SIZE
+TEMPLATES.globals.update({"BLOCK_MAX": BLOCK_MAX, "PAGE_SIZE": PAGE_SIZE})
 TEMPLATES.tests["error"] = lambda value: isinstance(value, CoordqError)
 TEMPLATES.filters |= {
     "ago": _ago,
