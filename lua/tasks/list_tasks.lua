@@ -19,8 +19,9 @@ Returns  {scanned, position, last_ms, row, ...}
          last_ms   the time of the last entry with a record, 2^53 without one
          row       "<id> <since_ms> <name>\n<position after it>\n<error: JSON, mostly without its traceback>"
 
-A position has two words for each level of keys, such as queue, ready list, tenant and entry. Only the beginning of a
-record is read; tasks/get_records returns all of it.
+The indexes are nested: a queue has ready lists, which have tenants, which have entries. A position has two words for each
+of these levels: a cursor, offset or score, and the member that was read last. Only the beginning of a record is read;
+tasks/get_records returns all of it.
 ]]
 --- @include lib/record
 local ENTRIES_MAX, BYTES_MAX = 150, 256 * 1024
@@ -58,8 +59,8 @@ local function read_head(id)
   end
 end
 
--- Looks at one entry; path, first and second make up the position after it. Like all functions that walk, it returns
--- a position if the call has to stop there. failed_ms: the score of a dead letter.
+-- Looks at one entry. The position after it is the path of the outer levels and the two words of its own. Like all
+-- functions that walk, it returns a position if the call has to stop there. failed_ms: the score of a dead letter.
 local function visit(id, path, first, second, failed_ms)
   scanned, work = scanned + 1, work + 1
   local task, error
@@ -171,7 +172,7 @@ local function walk_queue(queue_name, queue_path)
   end)
 end
 
--- Walks the two places in which the tasks of a state can be.
+-- Walks the two places in which the tasks of a state can be. Their level in a position is "1 -" or "2 -".
 local function walk_both(first, second)
   local stop = resume_level() ~= '2' and first('1 - ')
   return stop or second('2 - ')

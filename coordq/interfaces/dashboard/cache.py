@@ -34,8 +34,9 @@ class ReadCache:
     ) -> Future[T]:
         """Returns the outcome of `read`, which runs in `executor`, or else in this thread.
 
-        A slow read is kept for longer than `keep_s`, so that no page keeps Redis busy for more than
-        a quarter of the time. A very slow one has mostly waited, and is kept for `KEEP_MAX_S`.
+        The outcome is kept for `keep_s`. That of a slow read is kept for three times as long as the
+        read took, so that Redis gets a rest. `KEEP_MAX_S` limits this, because a read that took
+        very long has probably waited for Redis to come back.
         """
         with self._lock:
             now = monotonic()

@@ -93,16 +93,16 @@ class Visit:
 
     def slice(self, rows: Sequence[T], parameter: str = "start") -> Slice[T]:
         """Returns the rows from the position that a parameter gives."""
-        start = min(self._row(parameter), max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE)
+        start = min(self._start(parameter), max(0, len(rows) - 1) // PAGE_SIZE * PAGE_SIZE)
         return Slice(rows[start : start + PAGE_SIZE], start, len(rows), parameter)
 
     def slice_of(self, read: Callable[..., Sequence[T]], /, **options: Any) -> Slice[T]:
         """Like `slice`, for a method with a `limit`: it reads no further than the page."""
-        limit = self._row("start") + PAGE_SIZE + 1
+        limit = self._start("start") + PAGE_SIZE + 1
         rows = self.shared(read, limit=limit, **options)
         return replace(self.slice(rows), has_more=len(rows) == limit)
 
-    def _row(self, parameter: str) -> int:
+    def _start(self, parameter: str) -> int:
         text = self.params[parameter] or "0"
         if not (text.isascii() and text.isdecimal() and len(text) < 10):  # noqa: PLR2004
             raise InvalidInput(f"{parameter}={text!r} is not the number of a row.")
@@ -131,7 +131,7 @@ class Question:
     text: str
     button: str
     params: Mapping[str, str] | None = None
-    """Replace those of the request, so that the action applies to what was counted."""
+    """Parameters to change when the user confirms, so that only what was counted is affected."""
     is_destructive: bool = True
 
 

@@ -14,7 +14,7 @@ from coordq.work.flows.render.svg import curve, place_labels
 
 STEPS_MAX: Final = 300
 AGENTS_MAX: Final = 40
-"""More boxes than these are not drawn, since nobody could follow the lines."""
+"""A flow or a topology with more boxes is not drawn, since nobody could follow the lines."""
 TITLE_MAX: Final = 32
 WIDTH_MIN: Final = 128
 AROUND_TEXT: Final = 48

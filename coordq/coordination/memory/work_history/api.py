@@ -161,9 +161,8 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
             wanted = len(found) + enough
             cursor = None
             for _ in range(0, RECORDS_MAX * self._shards, PAGE):
-                page = await AsyncTaskSearch(self._engine, Selection(state)).page(
-                    PAGE, cursor, PAGE
-                )
+                search = AsyncTaskSearch(self._engine, Selection(state))
+                page = await search.page(PAGE, cursor, max_scanned=PAGE)
                 ended = (record_entry(t, agent_of(t.worker or "", t.name)) for t in page)
                 found += await task_summaries.without_forgotten(self._engine, matching(ended))
                 if (cursor := page.cursor) is None or len(found) >= wanted:

@@ -30,6 +30,8 @@ from coordq.work.tasks.model import BY_LETTER, Task, TaskState
 from coordq.work.tasks.queues.calls import NamespaceStats, merge_queues, read_queue
 from coordq.work.tasks.spec import TaskSpec
 
+_IN_RQ: Final = -1
+"""The shard in the row of a job that has no task yet."""
 _WAITING_IN: Final = {
     TaskState.READY: ("LRANGE", keys.queue),
     TaskState.SCHEDULED: ("ZRANGE", keys.scheduled),
@@ -78,9 +80,10 @@ class _AsyncJobSearch(AsyncTaskSearch):
         } | self.positions
 
     async def _scan(self, source: str, position: str, want: int) -> Scan:
-        if source[1:5] != " rq ":
+        letter, place, *queues = source.split(" ", 2)
+        if place != "rq":
             return await super()._scan(source, position, want)
-        state, queue = BY_LETTER[source[0]], source[5:]
+        state, queue = BY_LETTER[letter], queues[0]
         command, key = _WAITING_IN[state]
         first, amount, rows = int(position or 0), min(want + 1, PAGE), []
         ids = await try_command(self._engine, command, key(queue), first, first + amount - 1) or ()
@@ -89,14 +92,14 @@ class _AsyncJobSearch(AsyncTaskSearch):
                 task = _as_task(job, queue, state)
                 if self._wanted.since_ms <= task.since_ms < self._wanted.until_ms:
                     self._jobs[task.id] = task
-                    rows.append(ScanRow(task.id, task.since_ms, str(after), shard=-1))
+                    rows.append(ScanRow(task.id, task.since_ms, str(after), shard=_IN_RQ))
         return Scan(rows, len(ids), str(first + amount) if len(ids) == amount else "")
 
     async def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
-        tasks = await super()._load([row for row in rows if row.shard >= 0])
+        tasks = await super()._load([row for row in rows if row.shard != _IN_RQ])
         runs = (one for one in tasks if not (job_id_of(one) and is_continued(one)))
         named = await name_jobs(self._engine, runs)
-        named += [self._jobs[row.id] for row in rows if row.shard < 0]
+        named += [self._jobs[row.id] for row in rows if row.shard == _IN_RQ]
         return [one for one in named if _has_name(one, self._name)]
 
 

@@ -9,9 +9,9 @@ from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
     fixed_times,
-    listed,
     paging,
     read_filters,
+    task_list,
     until_now,
 )
 from coordq.interfaces.rq_jobs import name_jobs
@@ -33,7 +33,7 @@ def _find(visit: Visit) -> Context:
     if "group" not in filters:
         return found
     page = letters.list(**filters, **paging(visit))
-    return found | listed(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
+    return found | task_list(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
 
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:

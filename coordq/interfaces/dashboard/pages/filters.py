@@ -20,7 +20,7 @@ def read_filters(params: Params, *more: str) -> dict[str, Any]:
     """Returns the filters that are set, as the client's methods take them."""
     names = ("queue", "name", "tenant", "since", "until", *more)
     given = {name: text for name in names if (text := params[name].strip())}
-    return given | {name: _moment(given[name]) for name in ("since", "until") if name in given}
+    return given | {name: _parse_time(given[name]) for name in ("since", "until") if name in given}
 
 
 def paging(visit: Visit) -> dict[str, Any]:
@@ -29,8 +29,8 @@ def paging(visit: Visit) -> dict[str, Any]:
     return {"limit": PAGE_SIZE, "cursor": cursor, "max_scanned": SCANNED_MAX}
 
 
-def listed(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
-    """Returns a page of tasks as the macro `cursor_pager` takes it."""
+def task_list(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
+    """Returns a page of tasks and the link to the next, as the macro `cursor_pager` takes them."""
     following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
     return {"tasks": page, "scanned": page.scanned, "next": following}
 
@@ -49,7 +49,7 @@ def _now() -> datetime:
     return datetime.fromtimestamp(redis_now_ms() / 1000, UTC)
 
 
-def _moment(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     """Reads a date, which is in UTC unless it says otherwise, or how long ago something was."""
     with suppress(ValueError, OverflowError):
         if (age_s := parse_duration(text)) is not None:

@@ -20,14 +20,14 @@ def _flows(visit: Visit) -> Context:
     return {"flows": found, "tabs": {"": "All"} | {one: one.capitalize() for one in STATES}}
 
 
-def _read(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:
+def _read_flow(client: Client, flow_id: str) -> tuple[FlowView, Context | None]:
     flow = client.flows.get(flow_id)
     return flow, draw_flow(graph_of_view(flow))
 
 
 def _flow(visit: Visit) -> Context:
     params = visit.params
-    flow, picture = visit.shared(_read, visit.client, params["id"].strip())
+    flow, picture = visit.shared(_read_flow, visit.client, params["id"].strip())
     boxes = (node for node, *_ in picture["boxes"]) if picture else ()
     group = next((node for node in boxes if params["group"] in node.members), None)
     steps = [flow.by_id[one] for one in group.members] if group else flow.steps

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 SLOW_MS: Final = 30_000
 """A queue needs attention when a task has been ready for so long."""
 BARS: Final = 60
-FLOWS: Final = 5
+LATEST_FLOWS: Final = 5
 
 
 def _overview(visit: Visit) -> Context:
@@ -34,7 +34,7 @@ def _overview(visit: Visit) -> Context:
         "approvals": visit.shared(client.tasks.approvals),
         "breakers": [one for one in visit.shared(client.breakers.list) if one.state == "open"],
         "schedules": [one for one in visit.shared(client.schedules.list) if one.problem],
-        "flows": visit.shared(client.flows.list, limit=FLOWS),
+        "flows": visit.shared(client.flows.list, limit=LATEST_FLOWS),
         "bars": [_bar(period) for period in periods],
     }
 

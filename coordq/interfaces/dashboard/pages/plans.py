@@ -10,7 +10,7 @@ VOTERS_S: Final = 1.5
 """For how long the voters of the consensus store are waited for."""
 COLUMNS: Final = ("todo", "active", "blocked", "done")
 COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "done"}
-"""By the status of an item. A plan may have statuses of its own, which count as active."""
+"""The column for each status. A plan may have statuses of its own, which count as active."""
 
 
 def _plans(visit: Visit) -> Context:
@@ -33,7 +33,7 @@ def _consensus(visit: Visit) -> Context:
     return {"status": visit.shared(visit.client.consensus.status, timeout=VOTERS_S)}
 
 
-def _view(visit: Visit) -> Context:
+def _plans_and_memory(visit: Visit) -> Context:
     return visit.view({"plans": _plans, "memory": _memory, "consensus": _consensus})
 
 
@@ -52,7 +52,7 @@ def _board(visit: Visit) -> Context:
 
 
 PAGES: Final = (
-    Page("/plans", "Plans and memory", "plans.html", _view),
+    Page("/plans", "Plans and memory", "plans.html", _plans_and_memory),
     Page("/plans/show", "Plan", "plan.html", _board),
 )
 ACTIONS: Final[dict[str, Action]] = {}

@@ -14,9 +14,9 @@ from coordq.interfaces import rq_jobs
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
     fixed_times,
-    listed,
     paging,
     read_filters,
+    task_list,
     until_now,
 )
 from coordq.interfaces.text_format import json_text
@@ -50,11 +50,11 @@ def _tasks(visit: Visit) -> Context:
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
     page = rq_jobs.list_tasks(visit.client, **filters, **paging(visit))
-    return listed(visit, page, filters) | {"is_filtered": bool(filters)}
+    return task_list(visit, page, filters) | {"is_filtered": bool(filters)}
 
 
 def _task(visit: Visit) -> Context:
-    """Reads the task with an id; else the flow or the job, since people paste any id."""
+    """Reads a task. People paste any id here, so it also looks for a flow and for a job of RQ."""
     client, task_id = visit.client, visit.params["id"].strip()
     try:
         task = client.tasks.get(task_id, load_blobs=False)
@@ -121,7 +121,10 @@ def _task_as_json(visit: Visit) -> Context:
 
 
 def _output(visit: Visit) -> Context:
-    """Reads what a task has emitted after a cursor. An item without a text withdraws chunks."""
+    """Reads what a task has emitted after a cursor, as items `[step, index, text]`.
+
+    The text is None when a step runs again, which withdraws its chunks from that index on.
+    """
     cursor, items, has_ended = visit.params["after"], [], False
     with suppress(WaitTimeout):
         stream = visit.client.tasks.stream(visit.params["id"], after=cursor, timeout=OUTPUT_S)

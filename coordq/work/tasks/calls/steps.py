@@ -101,5 +101,5 @@ def get_steps(task_id: str, skip: int) -> Call[tuple[list[StoredStep], bool]]:
 
 
 def _read_step(facts: list[Any], body: bytes) -> StoredStep:
-    """An older version has stored no time, and a newer one may store more."""
+    """Reads a step. Earlier versions stored no `ended_ms`, and later ones may add fields."""
     return StoredStep._make([*facts[:6], body, *(facts[6:7] or [0])])

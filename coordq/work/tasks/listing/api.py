@@ -51,7 +51,7 @@ class AsyncTaskListAPI(AsyncAPIBase):
         due. The others come newest first within each queue or flow. Without `state`, the states
         share each page equally, and the page is sorted by state.
 
-        No task is twice on a page, but the pages are no snapshot: a task that changes its state
+        A page has no task twice, but the pages are not a snapshot: a task that changes its state
         meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
 
         Args:

@@ -26,7 +26,7 @@ class Scan(NamedTuple):
 def list_tasks(
     shard: int, states: str, wanted: Selection, *, position: str, want: int, errors: bool = False
 ) -> Call[Scan]:
-    """Find up to `want` tasks in the index of `states`, given as letters. errors: read them too."""
+    """Find up to `want` tasks in `states`, given as letters. With `errors`, read their errors."""
     by_error = bool(wanted.error or wanted.group)
 
     def read_row(text: bytes) -> ScanRow:

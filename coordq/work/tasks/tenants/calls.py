@@ -38,7 +38,12 @@ class TenantPage:
 
     tenants: tuple[TenantView, ...]
     cursor: str
-    """Where the next page begins; "0": there is none. With a space, that page adds to this one."""
+    """Where the next page begins; "0": there is none."""
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the next page has further queues of the same tenants, which must be added."""
+        return " " in self.cursor
 
 
 def check_weight(weight: object) -> float:

@@ -161,7 +161,8 @@ class WorkHistoryAPI(APIBase):
             wanted = len(found) + enough
             cursor = None
             for _ in range(0, RECORDS_MAX * self._shards, PAGE):
-                page = TaskSearch(self._engine, Selection(state)).page(PAGE, cursor, PAGE)
+                search = TaskSearch(self._engine, Selection(state))
+                page = search.page(PAGE, cursor, max_scanned=PAGE)
                 ended = (record_entry(t, agent_of(t.worker or "", t.name)) for t in page)
                 found += task_summaries.without_forgotten(self._engine, matching(ended))
                 if (cursor := page.cursor) is None or len(found) >= wanted:

@@ -102,7 +102,8 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
     """Print a page of tasks, and on stderr how to get the next one."""
     page = find(**options)
     cli.print_table(page, TASK_COLUMNS, empty="There are no tasks.")
-    if page.cursor:  # it only fits the same times, but a duration means another one each time
+    if page.cursor:
+        # A cursor needs the same filters, and `--since 2h` would be another time in the next call.
         times = [f"--{key} {at} " for key, at in options.items() if isinstance(at, float)]
         more = f"For the next page add: {''.join(times)}--cursor {page.cursor}"
         print_text(f"Stopped after {page.scanned:,} entries. {more}", err=True)

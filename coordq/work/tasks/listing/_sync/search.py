@@ -20,16 +20,23 @@ UNFINISHED: Final = ("w", "d", "q", "r", "p")
 """In the order of a task's life, so that a task that moves on during a search is still found."""
 _SHOWN_ORDER: Final = "rpqdwfsc"
 _CALL_WORK: Final = 150
-"""What a call that had to stop counts for at least: it may have passed many empty queues."""
+"""A call that stopped early counts as so many entries, since it may have seen only empty queues."""
 
 
 class TaskSearch:
-    """One search. A source is the index of a state on a shard: `<letters> <shard>[ <queue>]`."""
+    """One search through several sources.
+
+    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`, followed
+    by the name of a queue if that replaces the filter's.
+    """
 
     def __init__(
         self, engine: Engine, wanted: Selection, *, ended: bool = True, errors: bool = False
     ) -> None:
-        """Begins a search. ended: also tasks that have ended. errors: rows have their error."""
+        """Begins a search.
+
+        Without `ended` it skips the tasks that have ended. With `errors` it reads their errors.
+        """
         self._engine, self._wanted, self._errors = engine, wanted, errors
         indexes = [wanted.state.letter] if wanted.state else [*UNFINISHED, "f", "sc"]
         self.positions = {

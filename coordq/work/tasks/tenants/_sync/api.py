@@ -23,13 +23,13 @@ class TenantsAPI(APIBase):
         parts: list[TenantView] = []
         for shard in range(self._shards):
             found: dict[str, TenantView] = {}
-            cursor = "0"
+            cursor, adds = "0", False
             while True:
                 page = self._engine.run(calls.list_tenants(shard, cursor, name=name))
                 for view in page.tenants:
-                    known = found.get(view.name) if " " in cursor else None
+                    known = found.get(view.name) if adds else None
                     found[view.name] = calls.add_parts(known, view) if known else view
-                cursor = page.cursor
+                cursor, adds = page.cursor, page.is_partial
                 if cursor == "0":
                     break
             parts += found.values()
