@@ -11,7 +11,9 @@ from coordq import Client, Flow
 from coordq.errors import FlowFailed
 from coordq.interfaces.cli.demo.flow import audit_flow
 from coordq.testing import InProcessWorker
+from coordq.work.flows.status.causes import Blocker, mark_stuck
 from tests.interfaces.dashboard.browsing import Tab, expect
+from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 from tests.interfaces.dashboard.test_dashboard_hostile_text import TEXTS, check_pages
 
 pytestmark = pytest.mark.integration
@@ -69,6 +71,17 @@ def test_similar_steps_share_a_box(client: Client, tab: Tab, files: int) -> None
     tab.page.get_by_label("Step or task contains").fill("REPORT")
     tab.follow(tab.button("Filter"))
     expect(tab.rows("Steps")).to_have_count(1)
+
+
+def test_a_stuck_flow_is_stuck_on_every_page(client: Client, dashboard: DashboardProcess) -> None:
+    """The overview must not call it running."""
+    flow = Flow("import")
+    flow.task("load")
+    view = client.flows.run(flow).get()
+    assert client.engine.run(mark_stuck(view.id, view.progressed_ms, Blocker("a", "no worker")))
+
+    for path in ("/", "/flows", f"/flows/show?id={view.id}"):
+        assert "stuck</span>" in dashboard.content(path, dashboard.cookie()), path
 
 
 def test_a_long_chain_has_only_the_table(client: Client, tab: Tab) -> None:
