@@ -84,6 +84,7 @@ def test_an_answer_to_an_earlier_proposal_is_refused(client: Client, tab: Tab) -
     assert [one.proposal for one in client.tasks.approvals()] == ["second draft"]
 
 
+@pytest.mark.long
 def test_a_note_stays_with_its_proposal(client: Client, tab: Tab) -> None:
     """While Ada types, someone else answers the proposal above, and a new one arrives."""
     propose(client, "draft one")

@@ -32,6 +32,7 @@ def commands(server: Server) -> int:
     return int(re.findall(rb"total_commands_processed:(\d+)", server.ask("INFO", "stats"))[0])
 
 
+@pytest.mark.long
 def test_fifty_tabs_cost_at_most_twice_as_much_as_one(
     new_server: Callable[..., Server], new_dashboard: NewDashboard
 ) -> None:

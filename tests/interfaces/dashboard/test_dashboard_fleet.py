@@ -19,6 +19,8 @@ from tests.interfaces.dashboard.test_dashboard_hostile_text import TEXTS, check_
 
 pytestmark = pytest.mark.integration
 
+ONE_WAY_LINKS = [("a", "b"), ("b", "c"), ("c", "a"), ("c", "d")]
+
 
 def add_worker(client: Client, name: str, *, silent_ms: int = 0, **info: Any) -> None:
     """Leaves the heartbeat and the info of a worker that beats every ten minutes."""
@@ -61,6 +63,7 @@ def test_a_worker_appears_and_is_drained(client: Client, tab: Tab) -> None:
         assert worker.wait(60) == 0
 
 
+@pytest.mark.long
 def test_workers_are_sorted_filtered_and_paged(client: Client, tab: Tab) -> None:
     """Among a thousand, the one that is silent comes first."""
     for at in range(999):
@@ -104,13 +107,8 @@ def test_the_views_of_agents(client: Client, tab: Tab) -> None:
     ("kind", "options", "lines", "peers"),
     [
         ("mesh", {}, 6, "all other members"),
-        (
-            "graph",
-            {"links": [("a", "b"), ("b", "c"), ("c", "a"), ("c", "d")], "one_way": True},
-            4,
-            "a, d",
-        ),
-        ("ring", {}, 4, "b, d"),
+        ("graph", {"links": ONE_WAY_LINKS, "one_way": True}, 4, "a, d"),
+        pytest.param("ring", {}, 4, "b, d", marks=pytest.mark.long),
     ],
 )
 def test_a_topology_with_cycles_is_drawn(
@@ -157,6 +155,7 @@ def test_looking_at_plans_and_memory_writes_nothing(
     assert stored() == before != {}
 
 
+@pytest.mark.long
 def test_what_is_missing_spoils_only_its_own_view(
     client: Client, new_dashboard: NewDashboard, tmp_path: Path
 ) -> None:

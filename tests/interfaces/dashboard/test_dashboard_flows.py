@@ -84,6 +84,7 @@ def test_a_stuck_flow_is_stuck_on_every_page(client: Client, dashboard: Dashboar
         assert "stuck</span>" in dashboard.content(path, dashboard.cookie()), path
 
 
+@pytest.mark.long
 def test_a_long_chain_has_only_the_table(client: Client, tab: Tab) -> None:
     """No two of its steps are similar, so the picture would have a box for each."""
     flow = Flow("chain")

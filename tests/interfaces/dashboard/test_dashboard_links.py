@@ -20,6 +20,8 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[3]
 COORDQ = (sys.executable, "-m", "coordq")
+DEV = ("dev", str(ROOT / "workers/echo.py"))
+SMALL_DEMO = ("demo", "--limit", "3", "--processes", "1", "--no-kill")
 ANY_PORT = "COORDQ_DASHBOARD_PORT=0"
 ADVICE = "pip install 'coordq[web]'"
 
@@ -54,7 +56,7 @@ def test_dev_takes_a_free_port(tmp_path: Path, client: Client, url: str) -> None
     client.queues.pause("thumbnails")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = f"COORDQ_DASHBOARD_PORT={taken.getsockname()[1]}"
-        words = ("/usr/bin/env", port, *COORDQ, "dev", str(ROOT / "workers/echo.py"), "--url", url)
+        words = ("/usr/bin/env", port, *COORDQ, *DEV, "--url", url)
         with Command(tmp_path, *words, ready_text="Ctrl-C ends all") as dev:
             try:
                 assert "thumbnails" in content(last_link(dev))
@@ -68,15 +70,7 @@ def test_dev_takes_a_free_port(tmp_path: Path, client: Client, url: str) -> None
 @pytest.mark.long
 def test_dev_runs_without_the_extra(tmp_path: Path, url: str, without_extra: str) -> None:
     """One line says how to get the dashboard."""
-    words = (
-        "/usr/bin/env",
-        without_extra,
-        *COORDQ,
-        "dev",
-        str(ROOT / "workers/echo.py"),
-        "--url",
-        url,
-    )
+    words = ("/usr/bin/env", without_extra, *COORDQ, *DEV, "--url", url)
     with Command(tmp_path, *words, ready_text="Ctrl-C ends all") as dev:
         dev.wait_for("serves:")
         assert dev.stop() == 130
@@ -88,8 +82,7 @@ def test_dev_runs_without_the_extra(tmp_path: Path, url: str, without_extra: str
 @pytest.mark.long
 def test_the_demo_can_stay_open(tmp_path: Path) -> None:
     """Its link leads to the flow, and Ctrl-C after the report is no failure."""
-    options = ("--keep-open", "--limit", "3", "--processes", "1", "--no-kill")
-    words = ("/usr/bin/env", ANY_PORT, *COORDQ, "demo", *options)
+    words = ("/usr/bin/env", ANY_PORT, *COORDQ, *SMALL_DEMO, "--keep-open")
     with Command(tmp_path, *words, ready_text="stays open") as demo:
         try:
             assert "/flows/show?id=" in content(last_link(demo))
@@ -105,17 +98,7 @@ def test_the_demo_can_stay_open(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_demo_needs_the_extra_only_to_stay_open(tmp_path: Path, without_extra: str) -> None:
     """It refuses the option before it runs the flow."""
-    words = (
-        "/usr/bin/env",
-        without_extra,
-        *COORDQ,
-        "demo",
-        "--limit",
-        "3",
-        "--processes",
-        "1",
-        "--no-kill",
-    )
+    words = ("/usr/bin/env", without_extra, *COORDQ, *SMALL_DEMO)
     with Command(tmp_path, *words, ready_text=ADVICE) as demo:
         assert demo.wait(120) == 0
     with Command(tmp_path, *words, "--keep-open", ready_text=ADVICE) as demo:

@@ -60,6 +60,7 @@ def test_updates_can_be_paused(client: Client, tab: Tab) -> None:
     assert tab.page.evaluate("requests") > 0
 
 
+@pytest.mark.long
 def test_an_update_keeps_what_is_open_in_a_task(client: Client, tab: Tab) -> None:
     """Cards come and go while a task runs. The user reads on in a step and in the arguments."""
     agent, go_on = coordq.Agent("reader"), threading.Event()

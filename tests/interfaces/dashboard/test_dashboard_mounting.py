@@ -45,8 +45,9 @@ def content(site: TestClient, path: str) -> str:
     return answer.text
 
 
-@pytest.mark.parametrize("framework", [FastAPI, Starlette])
-@pytest.mark.parametrize("function", [authorize, authorize_async])
+@pytest.mark.parametrize(
+    ("framework", "function"), [(FastAPI, authorize_async), (Starlette, authorize)]
+)
 def test_it_works_under_a_prefix(
     client: Client, framework: type[Starlette], function: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

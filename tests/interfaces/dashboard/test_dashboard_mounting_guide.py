@@ -80,7 +80,7 @@ ASGI = (*UVICORN, "--root-path", "/site", "--factory", "django.core.asgi:get_asg
 
 @contextmanager
 def serving(folder: Path, *words: str, **variables: str) -> Iterator[httpx.Client]:
-    """Runs a server, and yields a client for it. The server must not log a traceback of ours."""
+    """Runs a server, and yields a client for it. No callback of a future may fail in it."""
     given = (f"{name}={text}" for name, text in {"PYTHONPATH": folder, **variables}.items())
     with Command(
         folder, "/usr/bin/env", *given, sys.executable, *words, ready_text="running on"
@@ -139,7 +139,9 @@ def sessions(project: Project) -> list[str]:
     return project.run("-c", LOG_IN, DJANGO_SETTINGS_MODULE="mysite.settings").split()[-2:]
 
 
-@pytest.mark.parametrize("server", [("-c", WSGI), ASGI], ids=["wsgi", "asgi"])
+@pytest.mark.parametrize(
+    "server", [("-c", WSGI), pytest.param(ASGI, marks=pytest.mark.long)], ids=["wsgi", "asgi"]
+)
 def test_django_decides_who_may_use_it(
     project: Project, sessions: list[str], redis_url: str, server: tuple[str, ...]
 ) -> None:
@@ -181,6 +183,7 @@ def test_fastapi_asks_for_the_password(tmp_path: Path, client: Client, url: str)
         assert can_pause(browser, client, "/coordq", OWN_PAGE)
 
 
+@pytest.mark.long
 def test_starlette_lets_only_operators_act(tmp_path: Path, client: Client, url: str) -> None:
     """`authorize` can give each user a scope of their own."""
     pytest.importorskip("starlette")

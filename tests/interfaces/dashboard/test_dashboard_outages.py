@@ -47,6 +47,7 @@ def test_a_page_outlasts_redis(
     expect(tab.page.locator("#connection")).to_be_empty()
 
 
+@pytest.mark.long
 def test_a_page_is_opened_while_redis_is_away(
     new_server: Callable[..., Server], new_dashboard: NewDashboard, new_tab: NewTab
 ) -> None:
@@ -83,6 +84,7 @@ def test_an_action_says_that_redis_is_away(
     expect(tab.toast).to_have_count(0)
 
 
+@pytest.mark.long
 def test_a_page_outlasts_its_server(
     client: Client, new_dashboard: NewDashboard, new_tab: NewTab
 ) -> None:

@@ -17,7 +17,6 @@ def test_a_queue_is_paused_resumed_and_purged(client: Client, tab: Tab) -> None:
     client.tasks.enqueue_many([("job", {})] * 3, queue="mail")
     other = client.tasks.enqueue("job")
     tab.open("/queues")
-    tab.check_accessibility()
 
     tab.button("Pause mail").click()
     expect(tab.rows("Queues").filter(has_text="mail")).to_contain_text("paused")

@@ -85,8 +85,11 @@ def test_a_rare_error_is_found_in_order_on_all_shards(any_client: Client) -> Non
 def test_new_tasks_do_not_move_the_next_page(client: Client, state: str) -> None:
     """These states are kept in lists, in which positions change."""
 
-    def add(amount: int) -> object:
-        return enqueue(client, amount) if state == "ready" else end_all(client, amount, state)  # type: ignore[func-returns-value]
+    def add(amount: int) -> None:
+        if state == "ready":
+            enqueue(client, amount)
+        else:
+            end_all(client, amount, state)
 
     add(30)
     before, seen = all_ids(client.tasks.list, state=state), []
