@@ -19,8 +19,8 @@ from coordq.base.terminal import printable
 from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.base.wording import format_decimal, join_names, pluralize
 from coordq.errors import CoordqError
-from coordq.interfaces.cli.views.text_format import format_size, json_text, value_text
 from coordq.interfaces.dashboard.page import PAGE_SIZE
+from coordq.interfaces.text_format import format_size, json_text, value_text
 
 TEXT_MAX: Final = 400
 BLOCK_MAX: Final = 20_000
@@ -78,7 +78,7 @@ TEMPLATES: Final = Environment(
     lstrip_blocks=True,
     auto_reload=False,
 )
-TEMPLATES.globals["PAGE_SIZE"] = PAGE_SIZE
+TEMPLATES.globals.update({"BLOCK_MAX": BLOCK_MAX, "PAGE_SIZE": PAGE_SIZE})
 TEMPLATES.tests["error"] = lambda value: isinstance(value, CoordqError)
 TEMPLATES.filters |= {
     "ago": _ago,

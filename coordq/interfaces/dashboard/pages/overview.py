@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 SLOW_MS: Final = 30_000
 """A queue needs attention when a task has been ready for so long."""
 BARS: Final = 60
-FLOWS: Final = 5
+LATEST_FLOWS: Final = 5
 
 
 def _overview(visit: Visit) -> Context:
@@ -28,14 +28,14 @@ def _overview(visit: Visit) -> Context:
     return {
         "stats": stats,
         "paused": [queue for queue in waiting if queue.paused],
-        "full": [queue for queue in waiting if 0 < queue.max_backlog <= queue.backlog],
+        "full": [queue for queue in waiting if queue.is_full],
         "slow": [one for one in waiting if not one.paused and (one.oldest_ready_ms or 0) > slow_ms],
         "limits": [one for one in visit.shared(client.limits.list) if one.waiting],
         "fleet": visit.shared(client.fleet.status),
         "approvals": visit.shared(client.tasks.approvals),
         "breakers": [one for one in visit.shared(client.breakers.list) if one.state == "open"],
         "schedules": [one for one in visit.shared(client.schedules.list) if one.problem],
-        "flows": visit.shared(client.flows.list, limit=FLOWS),
+        "flows": visit.shared(client.flows.list, limit=LATEST_FLOWS),
         "bars": [_bar(period) for period in periods],
     }
 

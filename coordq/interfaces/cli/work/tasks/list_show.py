@@ -32,24 +32,16 @@ from coordq.interfaces.cli.views.tasks import (
     step_line,
     task_fields,
 )
-from coordq.interfaces.cli.views.text_format import value_text
 from coordq.interfaces.cli.views.verdict import result_lines
+from coordq.interfaces.text_format import value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
 
-STATES: Final = (
-    "waiting",
-    "scheduled",
-    "ready",
-    "running",
-    "suspended",
-    "succeeded",
-    "failed",
-    "cancelled",
-)
+UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
+STATES: Final = (*UNFINISHED, "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
 LIMIT_MAX: Final = 100_000
 FOLLOW_INTERVAL_S: Final = 0.3
@@ -92,13 +84,15 @@ def list_command(cli: GlobalOptions, *, watch: bool, **options: Any) -> None:
 
 def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
     """The options that were given, with durations turned into times by Redis's clock."""
+    from coordq.engine.schema import read_time
+
     if empty := [name for name, value in options.items() if value == "" and name != "cursor"]:
         raise click.UsageError(f"--{empty[0]} is empty. Give a value, or leave the option out.")
     given = {name: value for name, value in options.items() if value not in {None, ""}}
     for name, value in given.items():
         if isinstance(value, timedelta):
-            seconds, microseconds = map(int, cli.client.engine.execute(0, "TIME"))
-            given[name] = round(seconds + microseconds / 1e6 - value.total_seconds(), 3)
+            now_ms = read_time(cli.client.engine.execute(0, "TIME"))
+            given[name] = round(now_ms / 1000 - value.total_seconds(), 3)
         elif isinstance(value, datetime):
             given[name] = value.timestamp()
     if "older_than" in given:
@@ -115,7 +109,8 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
     """Print a page of tasks, and on stderr how to get the next one."""
     page = find(**options)
     cli.print_table(page, TASK_COLUMNS, empty="There are no tasks.")
-    if page.cursor:  # it only fits the same times, but a duration means another one each time
+    if page.cursor:
+        # A cursor needs the same filters, and `--since 2h` would be another time in the next call.
         times = [f"--{key} {at} " for key, at in options.items() if isinstance(at, float)]
         more = f"For the next page add: {''.join(times)}--cursor {page.cursor}"
         print_text(f"Stopped after {page.scanned:,} entries. {more}", err=True)
