@@ -176,8 +176,9 @@ def _retry(visit: Visit) -> str:
 
 def _ask_cancel_many(visit: Visit) -> Question:
     filters = until_now(visit, read_filters(visit.params, "state"))
-    states = [one for one in TaskState if not one.ended and filters.get("state", one) == one]
-    found = [visit.client.tasks.count(**filters | {"state": one}) for one in states]
+    wanted = filters.pop("state", None)
+    states = [one for one in TaskState if not one.ended and wanted in {None, one}]
+    found = [visit.client.tasks.count(state=one, **filters) for one in states]
     amount = "" if all(one.exact for one in found) else "at least "
     amount += pluralize(sum(one.count for one in found), "task")
     text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."

@@ -196,7 +196,7 @@ def test_the_cancel_of_a_flow_goes_on_without_its_caller(shard: ShardClient) -> 
 def test_a_delayed_child_is_scheduled_since_its_spawn(
     client: Client, shard: ShardClient, parent: Claim
 ) -> None:
-    """Its id has the time of its parent, by which an `until` from before the spawn would take it."""
+    """Its id has its parent's time, by which an `until` from before the spawn would take it."""
     child = client.tasks.get(spawn(shard, parent, delay=600))
     record = shard.execute("GET", shard.key(f"t:{child.id}"))
 
