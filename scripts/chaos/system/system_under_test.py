@@ -253,8 +253,8 @@ class SystemUnderTest:
 
     def _coordq(self, *arguments: str) -> Callable[[], list[str]]:
         common = ("--namespace", NAMESPACE, "--log-level", "warning")
-        common += ("--health-port", "0")  # so that it waits for a Redis that is away at its start
-        return self._module("coordq", *arguments, *common)
+        patient = ("--health-port", "0")  # so that it waits for a Redis that is away at its start
+        return self._module("coordq", *arguments, *common, *patient)
 
     def _worker(self, name: str) -> Callable[[], list[str]]:
         lease_s = self.settings.lease_s
