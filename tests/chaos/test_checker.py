@@ -307,6 +307,27 @@ def test_each_rule_finds_its_violations(build: BuildHistory, rule: str) -> None:
 # -- failovers -------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("reason", "was_end_lost", "is_stuck"),
+    [("poison", False, False), ("error", True, False), ("error", False, True)],
+)
+def test_an_order_may_wait_for_an_approver_that_has_ended(
+    reason: str, *, was_end_lost: bool, is_stuck: bool
+) -> None:
+    """Nobody answers if the approver crashed three times, or saw an end that a failover lost."""
+    builder, approver = HistoryBuilder(), A[:-1] + "v"
+    for version, kind in enumerate(("ready", "running", "suspended", "succeeded"), 1):
+        builder.event(A, kind, version, 10, name="order")
+    end = builder.history.events[0].pop()
+    builder.history.rolled_back_events[0] = [[end] if was_end_lost else []]
+    for version, kind in enumerate(("ready", "running", "failed"), 1):
+        builder.event(approver, kind, version, 11, name="approver", detail=reason)
+
+    found = {(one.rule, one.subject) for one in check(builder.history).violations}
+
+    assert (("stuck", A) in found) is is_stuck
+
+
 def test_a_task_lost_by_a_failover_is_excused_and_counted() -> None:
     """Asynchronous replication guarantees no more; the report says how many there were."""
     history = History(

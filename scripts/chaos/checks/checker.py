@@ -71,14 +71,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 
-from chaos.checks.agent_runs import check_agent_runs
+from chaos.checks.agent_runs import ID_TIME, check_agent_runs
 from chaos.checks.answers import check_answers
 from chaos.checks.blame import check_blame
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
 from chaos.checks.failures import check_failures
-from chaos.checks.flows import check_flows, never_started
+from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, never_started
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
@@ -154,8 +155,9 @@ def _lost(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Viol
 
 def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     final = history.final_state
+    unanswered = _orders_without_approver(history, timelines)
     for task_id, timeline in timelines.items():
-        if not timeline.ended:
+        if not timeline.ended and task_id not in unanswered:
             lease = (
                 " under a lease" if any(task_id in violation for violation in final.leases) else ""
             )
@@ -169,6 +171,23 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
         task_id = member.partition("|")[0][-22:]
         if task_id not in final.open_tasks and not _is_expiry(member, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
+
+
+def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline]) -> set[str]:
+    """Orders that rightly still wait, since their approver has ended.
+
+    It was given up after three crashes, or it saw an end of the order that a failover then lost.
+    """
+    approvers = {key[ID_TIME]: one for key, one in timelines.items() if one.name == "approver"}
+    lost = chain.from_iterable(chain.from_iterable(history.rolled_back_events.values()))
+    lost_ends = {event.subject for event in lost if event.kind == "succeeded"}
+    return {
+        task_id
+        for task_id, one in timelines.items()
+        if (one.name, one.last) == ("order", "suspended")
+        and (approver := approvers.get(task_id[ID_TIME]))
+        and (approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends))
+    }
 
 
 def _is_expiry(member: str, timelines: dict[str, TaskTimeline]) -> bool:
