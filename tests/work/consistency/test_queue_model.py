@@ -26,6 +26,7 @@ from coordq.errors import Conflict
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.calls.finish import LETTERS, TaskOutcome
+from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.model import TERMINAL, TaskState
 from tests.forms import by_form
 from tests.servers import Server
@@ -213,6 +214,8 @@ class QueueMachine(ModelMachine):
         if model is None:
             return
         claim = self.claim_of(model)
+        if model.crashes >= CRASHES_MAX - 1:  # a crash counts against a suspect once it has started
+            self.shard.engine.run(start_suspect(claim.key))
         if crash == "reclaim":
             self.shard.execute("ZREM", self.shard.key("workers"), "w1")
             self.shard.execute("DEL", self.shard.key("reclaim-grace"))
