@@ -57,6 +57,7 @@ nav:
   - Guides:
       - guides/tasks.md
       - guides/flows.md
+      - guides/finding-tasks.md
       - guides/large-values.md
       - guides/django.md
       - guides/flask.md
@@ -93,6 +94,8 @@ nav:
       - production/deploying.md
       - production/upgrading.md
       - production/logging.md
+      - production/dashboard.md
+      - production/dashboard-mounting.md
       - production/metrics.md
       - production/tracing.md
       - production/troubleshooting.md

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -168,3 +171,73 @@ def test_bad_tenants_are_refused(shell: Shell) -> None:
     assert shell("queue", "tenant", "weight", "acme", "nan").exit_code == 2
     assert shell("queue", "tenant", "weight", "a~b", "1").exit_code == 2
     assert shell("enqueue", "echo", "--tenant", "").exit_code == 2
+
+
+def test_cancel_by_filter_counts_first(shell: Shell, client: Client) -> None:
+    """A dry run and a missing confirmation change nothing."""
+    client.tasks.enqueue_many([("echo", {})] * 3, tenant="acme")
+    client.tasks.enqueue("echo", {})
+
+    assert shell.line("cancel", "--tenant", "acme", "--dry-run") == "would cancel 3 tasks"
+    assert "Cancel 3 tasks?" in shell("cancel", "--tenant", "acme").stderr
+    assert shell.json("cancel", "--tenant", "acme", "--yes") == {"cancelled": 3}
+
+
+def test_dead_letters_are_selected_by_group(shell: Shell, dead_letter: DeadLetter) -> None:
+    """The list of groups has the key that the other commands take."""
+    dead_letter(), dead_letter()
+    command = ("queue", "dead-letter")
+    (group,) = shell.json(*command, "list", "--group-by-error")
+
+    assert group["key"] in shell(*command, "list", "--group-by-error").stdout
+    assert shell.json(*command, "purge", "--error", "no such text", "--dry-run")["count"] == 0
+    assert shell.json(*command, "requeue", "--group", group["key"]) == {"requeued": 2}
+
+
+def test_a_list_says_how_to_get_its_next_page(shell: Shell, client: Client) -> None:
+    """That also works with a duration, which means another time in the next command."""
+    ids = [one.id for one in client.tasks.enqueue_many([("echo", {})] * 3)]
+    command = ("list", "--since", "1h", "--limit", "2", "--json")
+    first = shell(*command)
+    second = shell(*command, *first.stderr.partition("add: ")[2].split())
+
+    assert [one["id"] for one in json.loads(first.stdout) + json.loads(second.stdout)] == ids[::-1]
+    assert second.stderr == ""
+
+
+@pytest.mark.parametrize("command", ["cancel --tenant", "queue dead-letter purge --group"])
+def test_an_empty_filter_is_refused(
+    shell: Shell, client: Client, dead_letter: DeadLetter, stored: Stored, command: str
+) -> None:
+    """A variable of the shell that is not set must not widen the selection."""
+    dead_letter(), client.tasks.enqueue("echo")
+    before = stored()
+
+    result = shell(*command.split(), "", "--queue", "default", "--yes")
+
+    assert (result.exit_code, stored()) == (2, before)
+    assert "is empty" in result.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("command", ["cancel", "queue dead-letter purge"])
+def test_what_arrives_during_the_question_stays(
+    client: Client, url: str, dead_letter: DeadLetter, command: str
+) -> None:
+    """The user has agreed to one task."""
+    words = [sys.executable, "-m", "coordq", *command.split(), "-q", "default", "--url", url]
+    dead_letter(), client.tasks.enqueue("echo")
+    keyboard, terminal = os.openpty()
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, stdin=terminal, stdout=pipe, stderr=pipe, text=True) as process:
+        assert process.stderr
+        process.stderr.read(1)  # the question
+        failed, ready = dead_letter(), client.tasks.enqueue("echo").id
+        os.write(keyboard, b"y\n")
+        process.communicate(timeout=60)
+    os.close(keyboard)
+    os.close(terminal)
+
+    assert process.returncode == 0
+    assert [client.tasks.get(one).state for one in (failed, ready)] == ["failed", "ready"]
+    assert client.dead_letters.count() + client.tasks.count(state="ready").count == 3

@@ -8,7 +8,7 @@ import pytest
 
 import coordq
 from coordq import Plan
-from coordq.errors import Conflict
+from coordq.errors import Conflict, InvalidInput, NotFound
 
 
 @pytest.fixture
@@ -16,6 +16,24 @@ def plan(redis_url: str, namespace: str) -> Iterator[Plan]:
     """An empty plan."""
     with coordq.connect(redis_url, namespace=namespace) as client:
         yield client.plans.open("p", me="ada")
+
+
+def test_a_copy_refuses_edits_and_receives_none(client: coordq.Client) -> None:
+    """`get` reads the snapshot and the edits after it, and creates no plan."""
+    with client.plans.open("p", me="ada") as plan:
+        plan.add("a")
+        plan.trim()
+        plan.add("b")
+        plan.sync()
+        copy = client.plans.get("p")
+        plan.add("c")
+
+    assert copy.ids() == ["a", "b"]
+    with pytest.raises(InvalidInput, match="it is a copy"):
+        copy.add("d")
+    with pytest.raises(NotFound):
+        client.plans.get("other")
+    assert [one.name for one in client.plans.list()] == ["p"]
 
 
 def test_one_item_to_wait_for_needs_no_list(plan: Plan) -> None:

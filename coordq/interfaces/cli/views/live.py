@@ -18,7 +18,6 @@ from rich.live import Live
 from rich.text import Text
 
 from coordq.base.clock import monotonic
-from coordq.interfaces.cli.rq.jobs import name_jobs, stats_with_jobs
 from coordq.interfaces.cli.views.console import EscapingConsole, styled
 from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.cli.views.table import on_terminal, print_table, table
@@ -28,7 +27,8 @@ from coordq.interfaces.cli.views.tasks import (
     summary_line,
     worker_columns,
 )
-from coordq.interfaces.cli.views.text_format import format_number
+from coordq.interfaces.rq_jobs import name_jobs, stats_with_jobs
+from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client

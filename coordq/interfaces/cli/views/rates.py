@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
 from coordq.interfaces.cli.views.table import Cell
-from coordq.interfaces.cli.views.text_format import format_age, format_number, one_line
+from coordq.interfaces.text_format import format_age, format_number, one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.supervisor.membership.status import FleetStatus
@@ -17,7 +17,6 @@ NO_SUPERVISOR: Final = (
     "no supervisor runs, so rates are not measured; tasks run all the same. "
     "Start one: `coordq supervisor`"
 )
-WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
 
 
 def fleet_lines(status: FleetStatus) -> list[Cell]:
@@ -56,6 +55,8 @@ def _health_line(status: FleetStatus) -> Cell:
 
 def health_text(counts: Mapping[str, int]) -> str:
     """How many workers are in which health, the worst first: `1 dead, 3 healthy`."""
+    from coordq.fleet.supervisor.membership.status import WORST_FIRST
+
     return ", ".join(f"{counts[health]} {health}" for health in WORST_FIRST if health in counts)
 
 

@@ -17,7 +17,7 @@ from coordq.interfaces.cli.views.table import (
     print_block,
     print_fields,
 )
-from coordq.interfaces.cli.views.text_format import (
+from coordq.interfaces.text_format import (
     format_age,
     format_number,
     format_size,
@@ -47,7 +47,7 @@ def state_cell(state: str) -> Cell:
 
 def _task_note(task: Task) -> str:
     """The note of a task; for one of RQ's jobs, after its description."""
-    from coordq.interfaces.cli.rq.jobs import is_job
+    from coordq.interfaces.rq_jobs import is_job
 
     text = note(task.error, None if task.state.ended else task.worker)
     if not is_job(task):

@@ -58,6 +58,8 @@ class RenderNode:
     """A state as in `StepView`; "" in a plan."""
     states: Mapping[str, int] = field(default_factory=dict)
     """For several tasks: how many are in each state."""
+    members: tuple[str, ...] = ()
+    """For several tasks: their ids."""
 
     @property
     def count(self) -> int:
@@ -202,8 +204,10 @@ def _folded_node(group: list[RenderNode]) -> RenderNode:
     state = next((state for state in _STATE_ORDER if state in states), group[0].state)
     first = group[0]
     stem, dot, number = first.key.rpartition(".")
-    key = stem if dot and number.isdecimal() else first.name
-    return replace(first, key=key, state=state, states=dict(states))
+    is_one_map = dot and number.isdecimal() and all(one.key.startswith(stem) for one in group)
+    key = stem if is_one_map else first.name
+    members = tuple(node.id for node in group)
+    return replace(first, key=key, state=state, states=dict(states), members=members)
 
 
 def graph_of_plan(plan: FlowPlan) -> Graph:

@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordq.base.wording import pluralize
 from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
-from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.shared_options import (
+    confirm_count,
+    dry_run_option,
+    ids_argument,
+    yes_option,
+)
 from coordq.interfaces.cli.views.table import print_json, print_text
+from coordq.interfaces.cli.work.tasks.list_show import (
+    UNFINISHED,
+    filter_options,
+    read_filters,
+    state_option,
+    until_now,
+)
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -23,24 +37,46 @@ Outcome = tuple[str, dict[str, Any]]
 
 
 @click.command("cancel", cls=CLICommand)
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@ids_argument
+@state_option
+@filter_options
 @option("--reason TEXT", default="cancelled by request")
+@dry_run_option
 @yes_option
-def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes: bool) -> None:
+def cancel_command(
+    cli: GlobalOptions,
+    *,
+    ids: tuple[str, ...],
+    reason: str,
+    yes: bool,
+    dry_run: bool,
+    **options: Any,
+) -> None:
     """Cancel tasks; running ones are interrupted.
 
     The tasks that they have spawned are cancelled too, unless they are detached. The id of one
-    of RQ's jobs stops that job, if a coordq worker runs it.
+    of RQ's jobs stops that job, if a coordq worker runs it. Filters select instead of ids.
     """
-    if len(set(ids)) > 1:
-        confirm(f"Cancel {len(set(ids))} tasks?", yes=yes)
+    ask = partial(confirm_count, cli, "Cancel", "task", dry_run=dry_run)
+    filters = read_filters(cli, options)
+    if bool(ids) == bool(filters):
+        raise click.UsageError("Give either IDs, or filters such as --queue.")
+    if filters:
+        filters = filters if yes else until_now(cli, filters)
+        states = [one for one in UNFINISHED if filters.get("state", one) == one]
+        counts = [cli.client.tasks.count(**dict[str, Any](filters, state=one)) for one in states]
+        ask(sum(one.count for one in counts), exact=all(one.exact for one in counts), yes=yes)
+        cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)
+        cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
+        return
+    ask(len(set(ids)), yes=yes or len(set(ids)) == 1)
 
     def cancel(client: Client, task_id: str) -> Outcome:
         try:
             with pointing_to_flow(client, task_id, "cancel"):
                 result = client.tasks.cancel(task_id, reason=reason)
         except TaskNotFound as error:
-            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+            from coordq.interfaces.rq_jobs import find_task_of_job
 
             running = find_task_of_job(client, task_id, error, cancel=True)
             result = client.tasks.cancel(running, reason=reason)
@@ -69,7 +105,7 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...], budget: float | N
         try:
             state: str = client.tasks.retry(task_id, budget=budget).state.value
         except TaskNotFound as error:
-            from coordq.interfaces.cli.rq.jobs import find_task_of_job
+            from coordq.interfaces.rq_jobs import find_task_of_job
 
             if budget is not None:
                 raise

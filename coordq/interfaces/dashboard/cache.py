@@ -1,0 +1,72 @@
+"""Lets all open tabs share what was read from Redis a moment ago."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass, field
+from math import inf
+from threading import Lock, Semaphore
+from typing import Any, Final, TypeVar
+
+from coordq.base.clock import monotonic
+
+KEEP_MAX_S: Final = 5.0
+PENDING_MAX: Final = 64
+"""How many reads may run or wait in an executor. Each distinct URL is one."""
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _SharedRead:
+    future: Future[Any] = field(default_factory=Future)
+    expires_at: float = inf
+
+
+class ReadCache:
+    """Runs a read once for all who ask while it runs, and keeps its outcome for a short time."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, _SharedRead] = {}
+        self._lock, self._places = Lock(), Semaphore(PENDING_MAX)
+
+    def get(
+        self, key: Hashable, read: Callable[[], T], keep_s: float, executor: Executor | None = None
+    ) -> Future[T]:
+        """Returns the outcome of `read`, which runs in `executor`, or else in this thread.
+
+        The outcome is kept for `keep_s`. That of a slow read is kept for three times as long as the
+        read took, so that Redis gets a rest. `KEEP_MAX_S` limits this, because a read that took
+        very long has probably waited for Redis to come back.
+        """
+        with self._lock:
+            now = monotonic()
+            self._entries = {at: one for at, one in self._entries.items() if one.expires_at > now}
+            if key in self._entries:
+                return self._entries[key].future
+            entry = _SharedRead()
+            entry.future.set_running_or_notify_cancel()  # those who stop waiting cannot cancel it
+            if executor and not self._places.acquire(blocking=False):
+                return entry.future  # it never ends, so the tab says that it waits, and asks again
+            self._entries[key] = entry
+
+        def fill() -> None:
+            began = monotonic()
+            try:
+                entry.future.set_result(read())
+            except Exception as error:  # noqa: BLE001 - raised to those who wait
+                entry.future.set_exception(error)
+            pause_s = min(3 * (monotonic() - began), KEEP_MAX_S)
+            entry.expires_at = monotonic() + max(keep_s, pause_s)
+
+        if executor is None:
+            fill()
+        else:
+            executor.submit(fill).add_done_callback(lambda _: self._places.release())
+        return entry.future
+
+    def clear(self) -> None:
+        """Forgets everything, so that the effect of an action shows at once."""
+        with self._lock:
+            self._entries = {}

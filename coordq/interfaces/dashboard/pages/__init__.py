@@ -1,0 +1,33 @@
+"""All pages and actions. Each module has those of one entry of the navigation."""
+
+from typing import Final
+
+from coordq.interfaces.dashboard.pages import (
+    agents,
+    approvals,
+    dead_letters,
+    flows,
+    overview,
+    plans,
+    queues,
+    schedules,
+    tasks,
+    workers,
+)
+
+_MODULES: Final = (
+    overview,
+    queues,
+    tasks,
+    flows,
+    approvals,
+    dead_letters,
+    schedules,
+    workers,
+    agents,
+    plans,
+)
+
+PAGES: Final = [page for module in _MODULES for page in module.PAGES]
+ACTIONS: Final = {name: one for module in _MODULES for name, one in module.ACTIONS.items()}
+NAVIGATION: Final = [module.PAGES[0] for module in _MODULES]

@@ -1,0 +1,67 @@
+"""Dead letters, grouped by their error."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from coordq.base.wording import join_names, pluralize
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import (
+    fixed_times,
+    paging,
+    read_filters,
+    task_list,
+    until_now,
+)
+from coordq.interfaces.rq_jobs import name_jobs
+
+
+def _filters(visit: Visit) -> dict[str, Any]:
+    return read_filters(visit.params, "error", "group")
+
+
+def _dead_letters(visit: Visit) -> Context:
+    return {"found": visit.attempt(_find, visit)}
+
+
+def _find(visit: Visit) -> Context:
+    """Reads the groups; if one group is chosen, also a page of its tasks."""
+    letters, filters = visit.client.dead_letters, _filters(visit)
+    groups = letters.groups(**filters)
+    found = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
+    if "group" not in filters:
+        return found
+    page = letters.list(**filters, **paging(visit))
+    return found | task_list(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
+
+
+def _ask(verb: str, text: str, visit: Visit) -> Question:
+    filters = until_now(visit, _filters(visit))
+    groups = visit.client.dead_letters.groups(**filters)
+    amount = pluralize(sum(group.count for group in groups), "dead letter")
+    errors = join_names(list(dict.fromkeys(group.type for group in groups)))
+    text = f"They failed with {errors}. {text}" if groups else "None of them is left."
+    label = f"{verb} {amount}"
+    return Question(f"{label}?", text, label, fixed_times(filters), verb == "Delete")
+
+
+def _requeue(visit: Visit) -> str:
+    done = visit.client.dead_letters.requeue(**_filters(visit))
+    return f"Requeued {pluralize(done, 'dead letter')}."
+
+
+def _delete(visit: Visit) -> str:
+    kept: dict[str, str] = {}
+    done = visit.client.dead_letters.purge(**_filters(visit), on_kept=kept.__setitem__)
+    note = f" Kept {len(kept):,} that unfinished flows or tasks still need." if kept else ""
+    return f"Deleted {pluralize(done, 'dead letter')}.{note}"
+
+
+PAGES: Final = (Page("/dead-letters", "Dead letters", "dead_letters.html", _dead_letters),)
+ACTIONS: Final = {
+    "requeue-dead-letters": Action(
+        _requeue, partial(_ask, "Requeue", "Each runs again, with all of its attempts.")
+    ),
+    "delete-dead-letters": Action(_delete, partial(_ask, "Delete", "This cannot be undone.")),
+}

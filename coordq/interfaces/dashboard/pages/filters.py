@@ -1,0 +1,59 @@
+"""The filters of tasks and dead letters, as they stand in a URL."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from coordq.base.clock import redis_now_ms
+from coordq.base.durations import parse_duration
+from coordq.errors import InvalidOption
+from coordq.interfaces.dashboard.page import PAGE_SIZE, Context, Params, Visit
+from coordq.work.tasks.listing.model import TaskPage
+
+SCANNED_MAX: Final = 10_000
+"""How many tasks one page looks at before it offers to search further."""
+
+
+def read_filters(params: Params, *more: str) -> dict[str, Any]:
+    """Returns the filters that are set, as the client's methods take them."""
+    names = ("queue", "name", "tenant", "since", "until", *more)
+    given = {name: text for name in names if (text := params[name].strip())}
+    return given | {name: _parse_time(given[name]) for name in ("since", "until") if name in given}
+
+
+def paging(visit: Visit) -> dict[str, Any]:
+    """Returns the arguments of `list` that select the page of a request."""
+    cursor = visit.params["cursor"] or None
+    return {"limit": PAGE_SIZE, "cursor": cursor, "max_scanned": SCANNED_MAX}
+
+
+def task_list(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
+    """Returns a page of tasks and the link to the next, as the macro `cursor_pager` takes them."""
+    following = page.cursor and visit.url(cursor=page.cursor, **fixed_times(filters))
+    return {"tasks": page, "scanned": page.scanned, "next": following}
+
+
+def fixed_times(filters: dict[str, Any]) -> dict[str, str]:
+    """Returns the times of filters as parameters that mean the same moments later."""
+    return {name: filters[name].isoformat() for name in ("since", "until") if name in filters}
+
+
+def until_now(visit: Visit, filters: dict[str, Any]) -> dict[str, Any]:
+    """Returns filters that leave out what is added from now on, by the slowest clock of Redis."""
+    engine = visit.client.engine
+    clocks = (engine.execute(shard, "TIME") for shard in range(engine.shards))
+    now = datetime.fromtimestamp(min(int(s) + int(us) / 1e6 for s, us in clocks), UTC)
+    return filters | {"until": min(filters.get("until", now), now)}
+
+
+def _parse_time(text: str) -> datetime:
+    """Reads a date, which is in UTC unless it says otherwise, or how long ago something was."""
+    with suppress(ValueError, OverflowError, OSError):
+        if (age_s := parse_duration(text)) is not None:
+            return datetime.fromtimestamp(redis_now_ms() / 1000 - age_s, UTC)
+        moment = datetime.fromisoformat(text)
+        return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    message = f"{text!r:.80} is not a time. Give an age such as 15m, or 2026-01-31T12:00."
+    raise InvalidOption(message, code="invalid-time")

@@ -1,0 +1,204 @@
+"""The list of tasks, and the page of one task or one of RQ's jobs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.clock import redis_now_ms
+from coordq.base.wording import pluralize
+from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
+from coordq.interfaces import rq_jobs
+from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
+from coordq.interfaces.dashboard.pages.filters import (
+    fixed_times,
+    paging,
+    read_filters,
+    task_list,
+    until_now,
+)
+from coordq.interfaces.text_format import json_text
+from coordq.work.tasks.model import TaskState
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.steps import StepRecord
+    from coordq.work.tasks.model import Task
+
+OUTPUT_S: Final = 0.3
+"""For how long one request collects output."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Span:
+    """A row of a task's timeline: a step, or a spawned task."""
+
+    key: str
+    start_ms: float = 0
+    duration_ms: float = 0
+    cost: float = 0
+    step: StepRecord | None = None
+    task: Task | None = None
+
+
+def _tasks(visit: Visit) -> Context:
+    tabs = {"": "All"} | {state.value: state.capitalize() for state in TaskState}
+    return {"tabs": tabs, "found": visit.attempt(_find, visit)}
+
+
+def _find(visit: Visit) -> Context:
+    filters = read_filters(visit.params, "state")
+    page = rq_jobs.list_tasks(visit.client, large_results=False, **filters, **paging(visit))
+    is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
+    oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
+    return task_list(visit, page, filters) | {"is_filtered": bool(filters), "oldest": oldest}
+
+
+def _oldest(visit: Visit, queue: str) -> Context:
+    """Says why the oldest ready task of a queue waits. A backlog may hide it in the list."""
+    tasks = visit.client.tasks
+    with suppress(NotFound):
+        task_id = visit.client.queues.get(queue).oldest_ready_id
+        if task_id and (task := tasks.get(task_id, load_blobs=False)).state == "ready":
+            return {"task": task, "why": tasks.why(task_id)}
+    return {}
+
+
+def _task(visit: Visit) -> Context:
+    """Reads a task. People paste any id here, so it also looks for a flow and for a job of RQ."""
+    client, task_id = visit.client, visit.params["id"].strip()
+    try:
+        task = client.tasks.get(task_id, load_blobs=False)
+    except TaskNotFound as error:
+        with suppress(FlowNotFound):
+            return {"flow": client.flows.get(task_id, steps=False)}
+        job = rq_jobs.find_rq_job(client, task_id, error)
+        return {"job": job, "why": client.tasks.why(task_id)}
+    is_waiting = not task.state.ended and task.state != "running"
+    return {
+        "task": task,
+        "why": client.tasks.why(task.id) if is_waiting or rq_jobs.is_job(task) else "",
+        "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
+        "budgets": client.tasks.budgets(task.id),
+        "log": client.tasks.logs(task.id),
+    } | _timeline(visit, task)
+
+
+def _timeline(visit: Visit, task: Task) -> Context:
+    """Reads all steps and a page of the spawned tasks, in the order in which they began."""
+    tasks = visit.client.tasks
+    rows = [
+        _Span(
+            step.key + (f" #{step.occurrence}" if step.occurrence > 1 else ""),
+            (step.ended_ms or task.created_ms) - step.duration_ms,
+            step.duration_ms,
+            step.cost,
+            step=step,
+        )
+        for step in tasks.steps(task.id, load_blobs=False)
+    ]
+    children = visit.slice(list(tasks.children(task.id).items()), "children")
+    rows += [_child(visit, key, child_id) for key, child_id in children.rows]
+    rows.sort(key=lambda row: row.start_ms or inf)
+    first_ms = rows[0].start_ms if rows else 0
+    return {
+        "timeline": visit.slice(rows, "steps"),
+        "children": children,
+        "first_ms": first_ms,
+        "length_ms": max([1, *(row.start_ms + row.duration_ms - first_ms for row in rows)]),
+        "costliest": max(rows, key=lambda row: row.cost, default=None),
+    }
+
+
+def _child(visit: Visit, key: str, task_id: str) -> _Span:
+    """Reads a spawned task, which may have expired. Its cost is that of its own steps."""
+    try:
+        child = visit.client.tasks.get(task_id, load_blobs=False)
+        steps = visit.client.tasks.steps(task_id, load_blobs=False)
+    except TaskNotFound:
+        return _Span(key)
+    starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
+    starts += [child.fence / 1000] if child.fence else []  # a fence is the time of a claim
+    start_ms = min(starts, default=0)
+    end_ms = child.since_ms if child.state.ended else redis_now_ms()
+    took_ms = max(0, end_ms - start_ms) if starts else 0
+    return _Span(key, start_ms, took_ms, sum(step.cost for step in steps), task=child)
+
+
+def _task_as_json(visit: Visit) -> Context:
+    tasks, task_id = visit.client.tasks, visit.params["id"]
+    task = tasks.get(task_id, load_blobs=False).to_json()
+    return task | {"steps": tasks.steps(task_id, load_blobs=False), "log": tasks.logs(task_id)}
+
+
+def _output(visit: Visit) -> Context:
+    """Reads what a task has emitted after a cursor, as items `[step, index, text]`.
+
+    The text is None when a step runs again, which withdraws its chunks from that index on.
+    """
+    cursor, items, has_ended = visit.params["after"], [], False
+    with suppress(WaitTimeout):
+        stream = visit.client.tasks.stream(visit.params["id"], after=cursor, timeout=OUTPUT_S)
+        for item in stream:
+            cursor, has_ended = item.cursor, item.kind == "end"
+            text = item.chunk if isinstance(item.chunk, str) else json_text(item.chunk) + "\n"
+            if not has_ended:
+                items.append([item.step, item.index, text if item.kind == "chunk" else None])
+    return {"items": items, "cursor": cursor, "has_ended": has_ended}
+
+
+def _task_id(visit: Visit, *, cancel: bool) -> str:
+    """The task to cancel or retry: for one of RQ's jobs, the task that runs it."""
+    try:
+        return visit.client.tasks.get(visit.params["id"], load_blobs=False).id
+    except TaskNotFound as error:
+        return rq_jobs.find_task_of_job(visit.client, visit.params["id"], error, cancel=cancel)
+
+
+def _ask_cancel(visit: Visit) -> Question:
+    text = "It is interrupted if it runs. The tasks that it has spawned are cancelled too."
+    return Question(f"Cancel the task {visit.params['id']}?", text, "Cancel the task")
+
+
+def _cancel(visit: Visit) -> str:
+    done = visit.client.tasks.cancel(
+        _task_id(visit, cancel=True), reason=f"cancelled by {visit.user}"
+    )
+    if done.requested:
+        return f"Asked the worker {done.worker} to stop the task."
+    return "Cancelled the task." if done.state == "cancelled" else f"The task has {done.state}."
+
+
+def _retry(visit: Visit) -> str:
+    return f"The task is {visit.client.tasks.retry(_task_id(visit, cancel=False)).state} again."
+
+
+def _ask_cancel_many(visit: Visit) -> Question:
+    filters = until_now(visit, read_filters(visit.params, "state"))
+    wanted = filters.pop("state", None)
+    states = [one for one in TaskState if not one.ended and wanted in {None, one}]
+    found = [visit.client.tasks.count(state=one, **filters) for one in states]
+    amount = "" if all(one.exact for one in found) else "at least "
+    amount += pluralize(sum(one.count for one in found), "task")
+    text = "All unfinished tasks that match are cancelled, on all pages, with those they spawned."
+    return Question(f"Cancel {amount}?", text, f"Cancel {amount}", fixed_times(filters))
+
+
+def _cancel_many(visit: Visit) -> str:
+    filters = read_filters(visit.params, "state")
+    done = visit.client.tasks.cancel_many(**filters, reason=f"cancelled by {visit.user}")
+    return f"Cancelled {pluralize(done, 'task')}."
+
+
+PAGES: Final = (
+    Page("/tasks", "Tasks", "tasks.html", _tasks),
+    Page("/tasks/show", "Task", "task.html", _task),
+    Page("/tasks/json", "Task", None, _task_as_json),
+    Page("/tasks/output", "Output", None, _output, keep_s=OUTPUT_S),
+)
+ACTIONS: Final = {
+    "cancel-task": Action(_cancel, _ask_cancel),
+    "retry-task": Action(_retry),
+    "cancel-tasks": Action(_cancel_many, _ask_cancel_many),
+}
