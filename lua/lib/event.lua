@@ -11,29 +11,26 @@ before it in its last two characters only, as in a bulk, is written as + and the
 bytes for a task of a bulk, and events can always be on. If the stream's key holds somebody else's data,
 events are lost and the work goes on.
 ]]
-local EVENT_ENTRIES_MAX = 8192
-local event_header, event_items, event_stem = nil, {}, ''
+local EVENT_ENTRIES_MAX = '8192'
+local event_what, event_queue, event_name, event_detail, event_stem, event_items
 
 local function write_events()
-  if event_header then
-    redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
-      event_header .. '\n' .. table.concat(event_items, ' '))
-  end
-  event_header, event_items, event_stem = nil, {}, ''
+  if not event_what then return end
+  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e', event_what .. ' ' .. event_queue .. ' '
+    .. event_name .. ' ' .. event_detail .. '\n' .. table.concat(event_items, ' '))
+  event_what = nil
 end
 
 local function add_event(id, what, task, detail)
-  local EVENT_ITEMS_MAX = 64
-  local header = what .. ' ' .. task.queue .. ' ' .. task.name .. ' ' .. (detail or '')
-  if header ~= event_header or #event_items >= EVENT_ITEMS_MAX then
+  if what ~= event_what or task.queue ~= event_queue or task.name ~= event_name or (detail or '') ~= event_detail
+    or #event_items >= 64 then
     write_events()
-    event_header = header
+    event_what, event_queue, event_name, event_detail = what, task.queue, task.name, detail or ''
+    event_stem, event_items = '', {}
   end
-  local stem = string.sub(id, 1, 20)
-  local item = stem == event_stem and '+' .. string.sub(id, 21) or id
-  if task.fence ~= '0' or task.version ~= 1 then
-    item = item .. ',' .. task.version .. ',' .. task.fence
-  end
+  local stem, sign = string.sub(id, 1, 20), ''
+  if stem == event_stem then sign, id = '+', string.sub(id, 21) end
   event_stem = stem
-  event_items[#event_items + 1] = item
+  event_items[#event_items + 1] = task.fence == '0' and task.version == 1 and sign .. id
+    or sign .. id .. ',' .. task.version .. ',' .. task.fence
 end

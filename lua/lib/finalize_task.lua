@@ -8,21 +8,12 @@ The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
 --- @include lib/checkpoints
+--- @include lib/ended
 --- @include lib/limit_state
 --- @include lib/output_readers
 --- @include lib/retention
-local MAILBOX_TTL_MS = 60000
 local ended_ids = {}
 local ended_tasks = {} -- with children or a flow, see lib/propagate_completion
-
-local function notify_mailboxes(task, text)
-  for mailbox in string.gmatch(task.mailbox, '[^,]+') do
-    local key = KEYS[1] .. 'mailbox:' .. mailbox
-    -- an outcome must not depend on what somebody has stored at a mailbox's key
-    redis.pcall('RPUSH', key, task.id .. '\n' .. text)
-    redis.call('PEXPIRE', key, MAILBOX_TTL_MS)
-  end
-end
 
 -- A line of the field runs: "<slot_ms> <id> <state, - until it ended> <ms>".
 local function update_schedule_run(task, name, state)
@@ -121,7 +112,7 @@ local function end_task(task, state, outcome, detail)
     if state == 'c' then get_retention().cancel_children(task) end
     get_retention().review(task.id)
   end
-  if task.mailbox ~= '-' then notify_mailboxes(task, text) end
+  if task.mailbox ~= '-' then notify_mailboxes(task.id, task.mailbox, text) end
   if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)
@@ -160,16 +151,6 @@ local function remove_from_backlog(task)
   change_counter(task.queue, 'bytes', -task_bytes(task))
   redis.call('ZREM', KEYS[1] .. 'due', task.id)
   if task.state == 'q' and get_limits().any_set() then get_limits().remove_waiting(task) end
-end
-
-local function write_ended_list()
-  local ENDED_MAX, size = 10000, #ended_ids
-  if size == 0 then return end
-  for first = 1, size, 2000 do
-    redis.pcall('LPUSH', KEYS[1] .. 'ended', unpack(ended_ids, first, math.min(first + 1999, size)))
-  end
-  redis.pcall('LTRIM', KEYS[1] .. 'ended', 0, ENDED_MAX - 1)
-  ended_ids = {}
 end
 --- @include lib/cancel
 --- @include lib/propagate_completion

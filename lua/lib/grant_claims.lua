@@ -1,22 +1,10 @@
 --[[
 lib/grant_claims: gives the best ready tasks to one claimant, each with a lease and a fence.
-
-A fence is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. STRING
-claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply was lost asks again
-and gets the same tasks.
 ]]
 --- @include lib/cancel
+--- @include lib/lease
 --- @include lib/limit_admission
 local SUSPECT_CRASHES = 2
-
-local function reserve_fences(amount)
-  -- must not fail, whatever the key holds: these tasks have left their ready lists already
-  local last = redis.pcall('GET', KEYS[1] .. 'fence')
-  last = type(last) == 'string' and tonumber(last) or 0
-  local first = math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
-  redis.call('SET', KEYS[1] .. 'fence', string.format('%.0f', first + amount - 1))
-  return first
-end
 
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
@@ -28,7 +16,7 @@ end
 local function with_time_left(task, text)
   local total_ms = task.options ~= '' and option(task, 'd')
   if not total_ms then return text end
-  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', 'y' .. task.id) -- must not fail, like reserve_fences
+  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', 'y' .. task.id) -- must not fail, like next_fence
   ends = type(ends) ~= 'table' and ends and tonumber(ends)
   return text .. '\n' .. (ends and string.format('%.0f', math.max(0, ends - now)) or total_ms)
 end
@@ -58,9 +46,8 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   local middle = tasks[math.ceil(#tasks / 2)]
   local waited_ms = math.max(0, now - (middle.since == '0' and ready_ms_of(middle.id) or middle.since))
   local worker = string.match(claimant, '^[^:]+')
-  local first = reserve_fences(#tasks)
-  local sets, leases, reply, members, starts = {}, {}, {}, {}, {}
-  local expiry = string.format('%.0f', now + lease_ms)
+  local first = next_fence()
+  local sets, reply, members, starts = {}, {}, {}, {}
   local all_waited_ms = 0
   for i, task in ipairs(tasks) do
     change_counter(task.queue, 'ready', -1)
@@ -70,12 +57,11 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     local ready_ms = task.since == '0' and ready_ms_of(task.id) or task.since + 0
     if ready_ms < now then all_waited_ms = all_waited_ms + now - ready_ms end
     task.state, task.version, task.attempt = 'r', task.version + 1, task.attempt + 1
-    task.fence, task.since, task.worker = string.format('%.0f', first + i - 1), now, worker
+    task.fence, task.since, task.worker = string.format('%d', first + i - 1), now, worker
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)
     sets[2 * i - 1], sets[2 * i] = KEYS[1] .. 't:' .. task.id, text
     members[i] = task.id .. '|' .. task.fence
-    leases[2 * i - 1], leases[2 * i] = expiry, members[i]
     reply[2 * i - 1], reply[2 * i] = task.id, with_time_left(task, with_large_args(task, text))
     if task.options ~= '' then note_start(task, starts) end
     add_event(task.id, 'running', task, worker)
@@ -83,18 +69,16 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
   change_counter(middle.queue, 'waited_ms', all_waited_ms) -- only for the history, which adds up all queues
   count_starts(starts)
   redis.call('MSET', unpack(sets))
-  redis.call('ZADD', KEYS[1] .. 'lease', unpack(leases))
-  redis.call('SET', KEYS[1] .. 'claimant:' .. claimant, nonce .. ' ' .. table.concat(members, ' '),
-    'PX', lease_ms * 2)
+  write_leases(members, first, claimant, nonce, lease_ms)
   return reply, waited_ms
 end
 
 -- Returns what the claimant was given under this nonce before and still holds; or nil.
 local function find_previous_grant(claimant, nonce)
-  local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
-  if not last or string.match(last, '^[^ ]+') ~= nonce then return nil end
+  local members = get_last_grant(claimant, nonce)
+  if not members then return nil end
   local reply = {}
-  for member in string.gmatch(string.sub(last, #nonce + 2), '[^ ]+') do
+  for member in string.gmatch(members, '[^ ]+') do
     local id = string.sub(member, 1, 22)
     local task = load_record(id)
     if task and redis.call('ZSCORE', KEYS[1] .. 'lease', member) then
@@ -110,13 +94,7 @@ local function pop_entries(queue, list, amount)
   if string.sub(list, -1) == '~' then return get_fairness().take_turns(queue, list, amount) end
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   local entries = redis.call('LPOP', key, amount) or {}
-  local first_entry = #entries == amount and redis.call('LINDEX', key, 0)
-  if first_entry then
-    redis.call('ZADD', KEYS[1] .. 'ready-index:' .. queue,
-      ready_rank(first_entry, list, get_queue_settings(queue).strict), list)
-  else
-    redis.call('ZREM', KEYS[1] .. 'ready-index:' .. queue, list)
-  end
+  rank_list(queue, list, #entries == amount and redis.call('LINDEX', key, '0'))
   return entries
 end
 

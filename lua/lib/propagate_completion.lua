@@ -433,6 +433,7 @@ end
 local function flush_changes()
   propagate_completions()
   write_counters()
-  write_ended_list()
+  write_ended_list(ended_ids)
+  ended_ids = {}
   write_events()
 end

@@ -69,20 +69,23 @@ local function wake_producers(name, settings)
 end
 
 local function write_counters()
-  local history
+  local history -- the arguments of BITFIELD
   for name, queue in pairs(counter_changes) do
     local key = KEYS[1] .. 'queue:' .. name
     for field, by in pairs(queue) do
-      if by ~= 0 and field ~= 'waited_ms' then
+      local amount = by == 1 and '1' or by == -1 and '-1' or by ~= 0 and string.format('%d', by)
+      if amount and field ~= 'waited_ms' then
         -- a counter that somebody else's data replaced is lost, but the call must still succeed
-        local total = redis.pcall('HINCRBY', key, field, by)
+        local total = redis.pcall('HINCRBY', key, field, amount)
         if field == 'enqueued' and total == by then redis.pcall('SADD', KEYS[1] .. 'queues', name) end
       end
-    end
-    if queue.started or queue.succeeded or queue.failed or queue.cancelled or queue.retried then
-      history = history or { 0, 0, 0, 0, 0, 0 }
-      for i, field in ipairs({ 'succeeded', 'failed', 'cancelled', 'retried', 'started', 'waited_ms' }) do
-        history[i] = history[i] + (queue[field] or 0)
+      local column = by > 0 and (field == 'succeeded' and 0 or field == 'failed' and 1 or field == 'cancelled' and 2
+        or field == 'retried' and 3 or field == 'started' and 4 or field == 'waited_ms' and 5)
+      if column then
+        history = history or {}
+        local size = #history
+        history[size + 1], history[size + 2] = 'INCRBY', 'i64'
+        history[size + 3], history[size + 4] = string.format('#%d', math.floor(now / 60000) % 60 * 6 + column), amount
       end
     end
     local settings = get_queue_settings(name)
@@ -90,17 +93,9 @@ local function write_counters()
   end
   counter_changes = {}
   if not history then return end
-  local hour, first, words = math.floor(now / 3600000), math.floor(now / 60000) % 60 * 6 - 1, {}
-  for i, by in ipairs(history) do
-    if by > 0 then
-      local size = #words
-      -- %d is much faster than Redis's own conversion of a number
-      words[size + 1], words[size + 2] = 'INCRBY', 'i64'
-      words[size + 3], words[size + 4] = string.format('#%d', first + i), string.format('%d', by)
-    end
-  end
+  local hour = math.floor(now / 3600000)
   local key = KEYS[1] .. string.format('history:%d', hour)
-  local totals = redis.pcall('BITFIELD', key, unpack(words))
+  local totals = redis.pcall('BITFIELD', key, unpack(history))
   -- the first write of a minute may be that of the key
-  if totals[1] and totals[1] == tonumber(words[4]) then redis.call('EXPIREAT', key, (hour + 25) * 3600) end
+  if totals[1] and totals[1] == tonumber(history[4]) then redis.call('EXPIREAT', key, (hour + 25) * 3600) end
 end

@@ -8,12 +8,7 @@ local function update_ready_index(queue, list)
     return redis.call('EXISTS', KEYS[1] .. 'fair:' .. queue .. ':' .. list) == 1
   end
   local first = redis.call('LINDEX', KEYS[1] .. 'ready:' .. queue .. ':' .. list, 0)
-  if first then
-    redis.call('ZADD', KEYS[1] .. 'ready-index:' .. queue, ready_rank(first, list, get_queue_settings(queue).strict),
-      list)
-  else
-    redis.call('ZREM', KEYS[1] .. 'ready-index:' .. queue, list)
-  end
+  rank_list(queue, list, first)
   return first
 end
 

@@ -13,17 +13,22 @@ share one entry of the index, <priority><route>~: see lib/tenant_fairness.
 
 Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, one for each worker to wake.
 ]]
-local HEAD_START_MS = { ['0'] = 3600000, ['1'] = 600000, ['2'] = 0, ['3'] = -600000 }
-
 local function ready_ms_of(entry)
   return tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or 0
 end
 
 local function ready_rank(entry, list, strict)
-  local moment = ready_ms_of(entry)
-  local priority = string.sub(list, 1, 1)
-  if strict then return string.format('%.0f', tonumber(priority) * 35184372088832 + moment) end
-  return string.format('%.0f', moment - (HEAD_START_MS[priority] or 0))
+  local moment, priority = ready_ms_of(entry), string.sub(list, 1, 1)
+  if strict then return string.format('%d', tonumber(priority) * 35184372088832 + moment) end
+  local head_start_ms = priority == '0' and 3600000 or priority == '1' and 600000 or priority == '3' and -600000 or 0
+  return string.format('%d', moment - head_start_ms)
+end
+
+-- Ranks a list without tenants in the index by its first entry, or removes it if it has none.
+local function rank_list(queue, list, first)
+  local key = KEYS[1] .. 'ready-index:' .. queue
+  if not first then return redis.call('ZREM', key, list) end
+  redis.call('ZADD', key, ready_rank(first, list, get_queue_settings(queue).strict), list)
 end
 
 --- @include lib/tenant_fairness
@@ -36,7 +41,7 @@ end
 local function add_markers(queue, route, amount)
   local markers = {}
   for i = 1, amount do
-    markers[2 * i - 1], markers[2 * i] = '0', i
+    markers[2 * i - 1], markers[2 * i] = '0', string.format('%d', i)
   end
   redis.call('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. route, unpack(markers))
 end
@@ -52,9 +57,7 @@ local function push_ready(queue, list, entries, at_head)
   if at_head or length == #entries then
     local cut = string.find(list, '~', 1, true)
     if not cut then
-      local first = at_head and entries[#entries] or entries[1]
-      redis.call('ZADD', KEYS[1] .. 'ready-index:' .. queue, ready_rank(first, list, get_queue_settings(queue).strict),
-        list)
+      rank_list(queue, list, at_head and entries[#entries] or entries[1])
     elseif length == #entries then
       get_fairness().add_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1))
     else

@@ -51,9 +51,8 @@ end
 
 -- Returns the record's text with a new status line and, if `outcome` is given, a new last line.
 local function format_record(task, outcome)
-  local status = task.state .. task.version .. ' ' .. task.fence .. ' ' .. task.attempt .. ' '
-    .. task.crashes .. ' ' .. task.since .. ' ' .. task.worker .. ' ' .. task.mailbox .. ' '
-    .. task.flags
+  local status = string.format('%s%d %s %d %d %d %s %s %s', task.state, task.version, task.fence, task.attempt,
+    task.crashes, task.since, task.worker, task.mailbox, task.flags)
   if outcome and outcome ~= '' then
     return status .. string.sub(task.text, task.status_end, args_end(task)) .. '\n' .. outcome
   end

@@ -45,7 +45,7 @@ end
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
   if task.options ~= '' then remember_given_id(task, ttl_ms) end
   if string.sub(task.text, task.args_start, task.args_start) == '@'
     or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then

@@ -21,10 +21,17 @@ Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ..
                       towards want
 ]]
 --- @include lib/clock
---- @include lib/record
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
+--- @include lib/plain_claim
+local plain_reply = claim_plain(true)
+if plain_reply then
+  write_counters()
+  write_events()
+  return plain_reply
+end
+--- @include lib/record
 --- @include lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function claim()

@@ -30,6 +30,7 @@ Returns  {"ok", s1, s2, ...}     one status per task in order: "+" created (also
 Enqueueing an id twice has one effect, so a call whose reply was lost may simply be made again.
 ]]
 --- @include lib/layout
+--- @include lib/plain_enqueue
 local requests_at, make_room = 1, nil
 --- @include lib/clock
 --- @include lib/event

@@ -27,10 +27,18 @@ The members of ZSET lease are id|fence, so being one is the proof of a claim. Th
 allows at maxmemory, and then it allows all that follows in the script.
 ]]
 --- @include lib/clock
---- @include lib/record
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
+--- @include lib/plain_finish
+local plain_verdicts = finish_plain()
+local plain_reply = plain_verdicts and (ARGV[3] == '0' and { {}, -1, 0, -1, -1 } or claim_plain(false))
+if plain_reply then
+  write_counters()
+  write_events()
+  return { plain_verdicts, unpack(plain_reply) }
+end
+--- @include lib/record
 --- @include lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function finish()
@@ -152,7 +160,7 @@ local function finish()
     return verdicts
   end
 
-  local verdicts = commit_all()
+  local verdicts = plain_verdicts or commit_all()
   write_records()
   propagate_completions()
 

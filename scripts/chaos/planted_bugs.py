@@ -41,8 +41,8 @@ BUGS: Final = {
     ),
     "success-on-claim": PlantedBug(
         "lua/lib/grant_claims.lua",
-        "    'PX', lease_ms * 2)\n",
-        "    'PX', lease_ms * 2)\n"
+        "  write_leases(members, first, claimant, nonce, lease_ms)\n",
+        "  write_leases(members, first, claimant, nonce, lease_ms)\n"
         "  for i, task in ipairs(tasks) do\n"
         "    redis.call('ZREM', KEYS[1] .. 'lease', members[i])\n"
         "    change_counter(task.queue, 'running', -1)\n"

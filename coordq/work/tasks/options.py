@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import tracing
@@ -303,7 +304,7 @@ def unique_digest(name: str, key: str) -> str:
 DEFAULTS: Final = TaskOptions()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TaskTemplate:
     """What tasks of the same name and options have in common, ready to be sent."""
 
@@ -340,19 +341,19 @@ class TaskTemplate:
         others = [word for word in self.spec_line.split(" ") if not word.startswith("h=")]
         return " ".join([*others, f"h={write_headers({**headers, **context})}"])
 
-    @property
-    def group_args(self) -> tuple[str | int, ...]:
+    @cached_property
+    def group_args(self) -> tuple[str, ...]:
         """The arguments of tasks/enqueue that describe a group of tasks, without their number."""
         spec = self.spec
         return (
             self.spec_line,
             spec.queue,
             spec.ready_list,
-            self.delay,
-            spec.expires_ms,
-            spec.total_timeout_ms,
+            str(self.delay),
+            str(spec.expires_ms),
+            str(spec.total_timeout_ms),
             spec.unique + self.on_duplicate,
-            spec.unique_ms,
+            str(spec.unique_ms),
         )
 
 

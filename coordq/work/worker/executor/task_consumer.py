@@ -95,6 +95,8 @@ class TaskConsumer:
         self._root = keys.root(context.engine.namespace, shard)
         self._open = True
         self._calling = False
+        self._blocked = False
+        """The claim loop has found nothing, and waits for the wake-up of any task."""
         self._refusals = RefusalBackoff(_log)
         self._nonce = 0
         self._outcomes: list[tuple[ActiveClaim, TaskOutcome]] = []
@@ -250,7 +252,11 @@ class TaskConsumer:
             wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
             most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
             timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
-            await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+            self._blocked = not saturated
+            try:
+                await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+            finally:
+                self._blocked = False
 
     # -- delayed tasks and probes --------------------------------------------------------------
 
@@ -324,7 +330,8 @@ class TaskConsumer:
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
-        refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
+        is_idle = self._is_idle_after(batch)
+        refill = 0 if is_idle or (is_sharded and batch and self._end_turn()) else len(batch)
         want = self._claims_wanted(refill + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = None
@@ -340,15 +347,21 @@ class TaskConsumer:
             if finished.claimed.permit_requests:
                 await self._claim_with_permits(connection, suffix, finished.claimed)
                 claims += len(finished.claimed.permit_requests)
-            version = finished.claimed.routes_version
-            if version != self._claim_filter.routes_version:
+            if (version := finished.claimed.routes_version) != self._claim_filter.routes_version:
                 await self._update_routes(connection, version)
         self._slots.update_waiters()
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
-        if is_sharded and not want:
+        if is_sharded and not want and not is_idle:
             await self._wake_claim_loop(connection)
+
+    def _is_idle_after(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
+        """Whether a claim would probably find nothing. If it is wrong, a wake-up follows."""
+        if not self._blocked or len(batch) != 1 or batch[0][1].kind != "succeeded":
+            return False
+        spec = batch[0][0].claim.spec
+        return not (spec.flow or spec.parent or spec.limits or spec.unique)
 
     def _end_turn(self) -> bool:
         """Whether the next free slots go to other shards, which a busy one would starve."""
