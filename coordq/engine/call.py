@@ -6,7 +6,7 @@ alone or many at once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
@@ -19,6 +19,8 @@ BLOCK_S: Final = 2.0
 """No command blocks for longer: a wake-up can be lost, so Redis is asked again."""
 PAGE: Final = 500
 """How many items one call handles, unless it has a limit of its own."""
+PAGE_BYTES: Final = 256 * 1024
+"""A call that carries several values ends with the one that reaches this size."""
 
 
 def blocking(seconds: float) -> str:
@@ -46,3 +48,16 @@ def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
     """Yields `items`, `size` at a time."""
     for start in range(0, len(items), size):
         yield items[start : start + size]
+
+
+def pages(items: Iterable[T], size_of: Callable[[T], int], most: int = PAGE) -> Iterator[list[T]]:
+    """Yields `items` in lists that end after `most` of them, or at PAGE_BYTES."""
+    page, size = [], 0
+    for item in items:
+        page.append(item)
+        size += size_of(item)
+        if len(page) == most or size >= PAGE_BYTES:
+            yield page
+            page, size = [], 0
+    if page:
+        yield page

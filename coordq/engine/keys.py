@@ -23,6 +23,11 @@ def payload(root: str, task_id: str) -> str:
     return f"{root}p:{task_id}"
 
 
+def outcome(root: str, task_id: str) -> str:
+    """A result or error larger than 2 KiB: STRING, JSON, see lua/lib/outcome.lua."""
+    return f"{root}o:{task_id}"
+
+
 def ready_list(root: str, queue: str, line: str) -> str:
     """Ready tasks of one priority and route, and of one tenant if they have one: LIST."""
     return f"{root}ready:{queue}:{line}"

@@ -17,6 +17,7 @@ Returns  {verdict, record, worker, ran_ms, outcome}
 ]]
 --- @include lib/clock
 --- @include lib/record
+--- @include lib/outcome
 --- @include lib/claim_holder
 local id = string.sub(ARGV[1], 1, 22)
 local task = load_record(id)
@@ -44,5 +45,5 @@ if task.state == 'r' then
 end
 local args = ARGV[3] == '1' and verdict ~= 'ended' and string.sub(task.text, task.args_start, args_end(task)) or '{}'
 if args == '@' then args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or '@' end
-local outcome = verdict == 'ended' and string.sub(task.text, args_end(task) + 2) or ''
+local outcome = verdict == 'ended' and load_outcome(task) or ''
 return { verdict, string.sub(task.text, 1, task.args_start - 1) .. args, task.worker, ran_ms, outcome }

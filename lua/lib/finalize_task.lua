@@ -15,11 +15,31 @@ local MAILBOX_TTL_MS = 60000
 local ended_ids = {}
 local ended_tasks = {} -- with children or a flow, see lib/propagate_completion
 
-local function notify_mailboxes(task, text)
+-- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see lib/outcome.
+-- task: already in its new state.
+local function store_outcome(task, outcome)
+  local INLINE_MAX = 2048
+  if not outcome or outcome == '' then return nil end
+  local is_large, start, stop = #outcome > INLINE_MAX, nil, nil
+  if is_large and task.state ~= 's' then
+    start = select(2, string.find(outcome, ',"traceback":"', 1, true))
+    stop = start and string.find(outcome, '","reason":"', start + 1, true)
+  end
+  if is_large and (task.state == 's' or stop) then
+    redis.call('SET', KEYS[1] .. 'o:' .. task.id, outcome)
+    return '@' .. #outcome .. (stop and string.sub(outcome, 1, start - 1) .. 'null' .. string.sub(outcome, stop + 1) or '')
+  end
+  if string.find(task.text, '\n@', task.args_start, true) then redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id) end
+  return outcome
+end
+
+-- A message has the whole error, which a requeue may replace before it is read; a large result stays in o:<id>.
+local function notify_mailboxes(task, outcome, text)
+  local message = task.id .. '\n' .. (task.state == 's' and text or format_record(task, outcome))
   for mailbox in string.gmatch(task.mailbox, '[^,]+') do
     local key = KEYS[1] .. 'mailbox:' .. mailbox
     -- an outcome must not depend on what somebody has stored at a mailbox's key
-    redis.pcall('RPUSH', key, task.id .. '\n' .. text)
+    redis.pcall('RPUSH', key, message)
     redis.call('PEXPIRE', key, MAILBOX_TTL_MS)
   end
 end
@@ -105,7 +125,7 @@ local function end_task(task, state, outcome, detail)
   if not plain then store_plan_outcome(option(task, 'P'), task.id, state, task) end
   task.state, task.version, task.since = state, task.version + 1, now
   if state == 's' and has_checkpoint(task) then delete_checkpoint(task) end
-  local text = format_record(task, outcome)
+  local text = format_record(task, store_outcome(task, outcome))
   if not plain then clean_up_options(task) end
   local in_flow = not plain and string.find(task.flags, 'z', 1, true) and option(task, 'f')
   local linked = task.flags ~= '-' and string.find(task.flags, '[rdp]')
@@ -115,13 +135,13 @@ local function end_task(task, state, outcome, detail)
   elseif in_flow or linked then
     redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
   else
-    write_expiring_record(task, text, result_ttl_ms(task))
+    write_expiring_record(task, text, result_ttl_ms(task, text))
   end
   if linked and string.find(task.flags, '[dp]') then
     if state == 'c' then get_retention().cancel_children(task) end
     get_retention().review(task.id)
   end
-  if task.mailbox ~= '-' then notify_mailboxes(task, text) end
+  if task.mailbox ~= '-' then notify_mailboxes(task, outcome, text) end
   if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)

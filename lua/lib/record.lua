@@ -8,7 +8,8 @@ A record is one string of three or four lines:
            p suspended, s succeeded, f failed, c cancelled; '-' means none
   spec     <queue> <name>[ <k>=<value>]...   never changes
   args     a JSON object, or '@' when it is stored in p:<id>
-  outcome  JSON: the result, or the last error; missing until there is one
+  outcome  JSON: the result, or the last error; missing until there is one; begins with '@' when it is stored in
+           o:<id>, see lib/outcome
 
 It is one string and not a hash, because MGET and MSET then read and write a whole batch in two commands,
 and because it takes half the memory. Flags: x cancel requested, k total timeout passed,

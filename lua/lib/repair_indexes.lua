@@ -60,12 +60,13 @@ local function repair_cancel(id)
 end
 
 local function repair_payload(id)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or redis.call('EXISTS', KEYS[1] .. 'p:' .. id) == 0 then
-    return
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then return end
+  for _, value in ipairs({ { 'p:', 'arguments' }, { 'o:', 'the outcome' } }) do
+    local key = KEYS[1] .. value[1] .. id
+    if redis.call('EXISTS', key) == 1 then
+      report_problem(id, nil, value[2] .. ' of a missing task', 'deleted', function() redis.call('UNLINK', key) end)
+    end
   end
-  report_problem(id, nil, 'arguments of a missing task', 'deleted', function()
-    redis.call('UNLINK', KEYS[1] .. 'p:' .. id)
-  end)
 end
 
 -- A key that is held for a fixed time expires by itself.

@@ -206,6 +206,9 @@ local function make_edge_resolver(count_for_flow)
       local asks = edge.effect == 'met' and edge.n ~= '' and edge.n ~= '0'
       if asks and (edge.on ~= 's' or edge.parent.ended == 's') then
         local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. edge.child, 'c' .. edge.n)
+        if tree and string.sub(edge.parent.outcome or '', 1, 1) == '@' then -- see lib/outcome
+          edge.parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. edge.parent.id)[1] or nil
+        end
         if tree and not condition_holds(tree, edge.parent.outcome) then edge.effect = 'neutral' end
       end
       if string.sub(edge.n, 1, 1) == '@' then -- see lib/remote_waits

@@ -22,14 +22,16 @@ A task of another shard is listed in the same keys, on both shards; entries of l
 --- @include lib/outbox
 local retention_module = nil
 
-local function result_ttl_ms(task)
+-- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.
+local function result_ttl_ms(task, text)
+  local least_s = task.mailbox ~= '-' and string.find(text, '\n@%d') and 60 or 5
   local has_steps = task.flags ~= '-' and string.find(task.flags, 't', 1, true)
-  return 1000 * math.max(5, tonumber(option(task, 't') or has_steps and 86400 or 600))
+  return 1000 * math.max(least_s, tonumber(option(task, 't') or has_steps and 86400 or 600))
 end
 
 -- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
 local function on_task_keys(id, command, ...)
-  for _, kind in ipairs({ 'p:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
+  for _, kind in ipairs({ 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
     redis.call(command, KEYS[1] .. kind .. id, ...)
   end
 end
@@ -47,8 +49,7 @@ local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
   if task.options ~= '' then remember_given_id(task, ttl_ms) end
-  if string.sub(task.text, task.args_start, task.args_start) == '@'
-    or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then
+  if string.find(text, '\n@', 1, true) or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
   end
 end
@@ -62,7 +63,7 @@ local function get_retention()
   local function key(kind, id) return KEYS[1] .. kind .. id end
   local function has_flag(task, letter) return string.find(task.flags, letter, 1, true) ~= nil end
   local function has_ended(task) return string.find('sfc', task.state, 1, true) ~= nil end
-  local function expires_at(task) return tonumber(task.since) + result_ttl_ms(task) end
+  local function expires_at(task) return tonumber(task.since) + result_ttl_ms(task, task.text) end
   local function is_cancelling(id) return redis.pcall('HEXISTS', key('spawned:', id), 'cancel_until') == 1 end
 
   local function write_flag(task, letter)
@@ -110,7 +111,7 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
-      key('budget:', id), key('output:', id),
+      key('budget:', id), key('output:', id), key('o:', id),
       key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id))
     if task then remember_given_id(task, 0) end
   end

@@ -69,6 +69,7 @@ local function make_retry(flow, flows)
     task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
     if has_checkpoint(task) then clear_failed_waits(task) end
     task.text = string.sub(task.text, 1, args_end(task)) -- without the old outcome
+    redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     local pending_key = KEYS[1] .. 'pending-parents:' .. task.id
     if string.find(task.flags, 'n', 1, true) then

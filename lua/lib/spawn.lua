@@ -39,6 +39,7 @@ local function continue_child(old)
   local child = load_record(old.id) or old
   if child ~= old then
     child.version = child.version + old.version
+    redis.call('UNLINK', KEYS[1] .. 'o:' .. old.id)
     for letter in string.gmatch(old.flags, '[srdtiwf]') do add_flag(child, letter) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))

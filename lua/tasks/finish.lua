@@ -50,7 +50,7 @@ local function finish()
     task.state, task.version, task.since, task.worker = state, task.version + 1, now, '-'
     local size = #records
     records[size + 1] = KEYS[1] .. 't:' .. task.id
-    records[size + 2] = format_record(task, body)
+    records[size + 2] = format_record(task, store_outcome(task, body))
     if state == 'd' then
       due[#due + 1] = string.format('%.0f', now + delay_ms)
       due[#due + 1] = task.id

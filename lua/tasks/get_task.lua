@@ -7,6 +7,7 @@ ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
           total_left_ms, now_ms, turn, waiting, kept_ms, retention}
+         the record has the whole error, but no large result, see lib/outcome
          each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
          turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
          that of all tenants with ready tasks there, estimated from the first thousand; how many of them are before
@@ -19,6 +20,7 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
 ]]
 --- @include lib/clock
 --- @include lib/record
+--- @include lib/outcome
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
@@ -75,7 +77,7 @@ end
 task.id = id
 local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
 return {
-  text,
+  with_outcome(task, 0),
   redis.call('GET', KEYS[1] .. 'p:' .. id),
   redis.call('GET', KEYS[1] .. 'progress:' .. id),
   task.state == 'r' and ms_left('lease', id .. '|' .. task.fence),

@@ -7,10 +7,12 @@ ARGV[1]  mailbox   "" to read only; else a LIST mailbox:<name> that the caller r
 ARGV[2...]         ids, at most 500
 
 Returns  {record, ...}  per id: the record when the task has ended, "" when it has not (the mailbox
-         will get "<id>\n<record>" when it ends), false when there is no such task
+         will get "<id>\n<record>" when it ends), false when there is no such task. The reply ends with the
+         record that uses up its budget of bytes. A record has the whole error, but no large result, see lib/outcome
 ]]
 --- @include lib/record
-local MAILBOXES_MAX = 16
+--- @include lib/outcome
+local MAILBOXES_MAX, budget = 16, 256 * 1024
 local mailbox = ARGV[1]
 local reply = {}
 for i = 2, #ARGV do
@@ -18,6 +20,8 @@ for i = 2, #ARGV do
   local text = redis.call('GET', key)
   local task = text and parse_record(text)
   if not task or string.find('sfc', task.state, 1, true) then
+    if task then task.id = ARGV[i] end
+    text = task and with_outcome(task, 0) or text
     reply[i - 1] = text
   else
     reply[i - 1] = ''
@@ -30,5 +34,7 @@ for i = 2, #ARGV do
       redis.call('SET', key, format_record(task))
     end
   end
+  budget = budget - #(text or '')
+  if budget <= 0 then break end
 end
 return reply

@@ -207,8 +207,11 @@ def _waiting(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
 
 def _belongings(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
     for name in names:
-        if name.startswith("p:"):
+        if name.startswith(("p:", "o:")):
             assert name[2:] in tasks, f"{name} belongs to a task"
+        if name.startswith("o:"):
+            mark = b"\n@%d" % redis("STRLEN", f"{root}{name}")
+            assert mark in (redis("GET", f"{root}t:{name[2:]}") or mark), f"a record names {name}"
     for member in redis("SMEMBERS", f"{root}cancels"):
         task = tasks.get(member.decode())
         assert task is not None, f"the task {member!r} that is to be cancelled exists"
@@ -230,5 +233,6 @@ def _lifetimes(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
         ):
             expires = False
         assert (ttl_ms > 0) is expires, f"{task.id} is {task.state} and its record has TTL {ttl_ms}"
-        if redis("EXISTS", f"{root}p:{task.id}"):
-            assert (int(redis("PTTL", f"{root}p:{task.id}")) > 0) is expires, f"p:{task.id}"
+        for key in (f"{root}p:{task.id}", f"{root}o:{task.id}"):
+            if redis("EXISTS", key):
+                assert (int(redis("PTTL", key)) > 0) is expires, key

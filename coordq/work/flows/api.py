@@ -17,7 +17,6 @@ from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import per_loop
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import chunks
 from coordq.engine.replication import replicated
 from coordq.errors import (
     CoordqError,
@@ -37,8 +36,7 @@ from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.calls import queries
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.progress_poller import AsyncProgressPoller
@@ -180,11 +178,12 @@ class AsyncFlowsAPI(AsyncAPIBase):
             if step.state == TaskState.SUCCEEDED
         }
         found: dict[str, Any] = {}
-        for ids in chunks(list(wanted.values())):
-            tasks = await self._engine.run(queries.notify_on_completion(ids))
-            for task in filter(None, tasks):
-                found[task.id] = await blobs.load_value(self._engine, task.result)
-        return ({key: found.get(task_id) for key, task_id in wanted.items()},)
+        records = await blobs.read_records(self._engine, wanted.values())
+        for key, task_id in wanted.items():
+            if (record := records.pop(task_id)) is None:
+                raise task_not_found(task_id)
+            found[key] = await blobs.load_value(self._engine, read_task(task_id, record).result)
+        return (found,)
 
     async def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
         """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""

@@ -262,7 +262,8 @@ class AsyncTasksAPI(AsyncTaskListAPI):
 
     async def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
-        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        task = await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        return await blobs.load_task(self._engine, task, from_store=False)
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -275,7 +276,7 @@ class AsyncTasksAPI(AsyncTaskListAPI):
         InvalidSetting (no-blob-store) and CoordqError (blob-lost).
         """
         task = (await self._engine.run(get_task(task_id))).task
-        return await blobs.load_task(self._engine, task) if load_blobs else task
+        return await blobs.load_task(self._engine, task, from_store=load_blobs)
 
     async def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -401,7 +402,7 @@ class AsyncTasksAPI(AsyncTaskListAPI):
                 id=task_id,
                 state=answer,
             )
-        return (await self._engine.run(get_task(task_id))).task
+        return await self.get(task_id, load_blobs=False)
 
     @overload
     async def claim(

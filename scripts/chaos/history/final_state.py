@@ -16,6 +16,7 @@ from coordq.fleet.bus import keys as bu_keys
 from coordq.fleet.bus.calls.queries import GroupView, get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
+from coordq.work.tasks.blobs.model import inline_part
 
 PAGE: Final = 1000
 DEAD_LETTERS_PAGE: Final = 500
@@ -190,7 +191,7 @@ def _counters(engine: Engine, shard: int, key: str) -> dict[str, int]:
 def _reason(record: bytes) -> str:
     """The reason of a dead letter; empty when its record has none."""
     try:
-        error = json.loads(record.rpartition(b"\n")[2])
+        error = json.loads(inline_part(record.rpartition(b"\n")[2]))
     except ValueError:
         return ""
     return str(error.get("reason", "")) if isinstance(error, dict) else ""

@@ -36,6 +36,7 @@ from coordq.errors import InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
+from coordq.work.tasks.blobs.api import load_task
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
 from coordq.work.tasks.model import Task
@@ -149,7 +150,8 @@ class EventRecorder:
         task, found = None, []
         if event.kind not in FLEET_EVENTS:
             with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
-                task = as_of(event, (await self._engine.run(get_task(event.subject))).task)
+                stored = (await self._engine.run(get_task(event.subject))).task
+                task = as_of(event, await load_task(self._engine, stored, from_store=False))
         tenant = task.spec.tenant if task else unknown_tenant
         try:
             if rule:

@@ -14,7 +14,6 @@ from coordq.base.ids import new_id, shard_of
 from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine.call import chunks
 from coordq.engine.replication import replicated
 from coordq.engine.sync_concurrency import per_loop
 from coordq.engine.sync_engine import Engine
@@ -36,8 +35,7 @@ from coordq.work.flows.status.progress import FlowProgress
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.calls import queries
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.model import TaskState, read_task, task_not_found
 from coordq.work.tasks.results._sync.progress_poller import ProgressPoller
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
@@ -179,11 +177,12 @@ class FlowsAPI(APIBase):
             if step.state == TaskState.SUCCEEDED
         }
         found: dict[str, Any] = {}
-        for ids in chunks(list(wanted.values())):
-            tasks = self._engine.run(queries.notify_on_completion(ids))
-            for task in filter(None, tasks):
-                found[task.id] = blobs.load_value(self._engine, task.result)
-        return ({key: found.get(task_id) for key, task_id in wanted.items()},)
+        records = blobs.read_records(self._engine, wanted.values())
+        for key, task_id in wanted.items():
+            if (record := records.pop(task_id)) is None:
+                raise task_not_found(task_id)
+            found[key] = blobs.load_value(self._engine, read_task(task_id, record).result)
+        return (found,)
 
     def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
         """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""

@@ -18,8 +18,9 @@ from coordq.work.flows.status.causes import describe_cause
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
 from coordq.work.flows.status.view import EdgeView, FlowView, StepView
+from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls.queries import notify_on_completion
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
 
 
@@ -38,7 +39,7 @@ def _with_steps(engine: Engine, view: FlowView) -> FlowView:
     at, pages = 0, 1
     while at < pages:
         page = engine.run(calls.get_graph_page(view.id, at))
-        found += page.steps
+        found += _with_tracebacks(engine, page.steps)
         edges += page.edges
         at, pages = at + 1, page.pages
     whole = replace(view, steps=tuple(found), edges=tuple(edges))
@@ -48,9 +49,18 @@ def _with_steps(engine: Engine, view: FlowView) -> FlowView:
         return whole
     try:
         (task,) = engine.run(notify_on_completion([step.id]))
+        result = blobs.load_value(engine, task and task.result, from_store=False)
     except TaskNotFound:  # it has expired since
         return whole
-    return whole if task is None else replace(whole, result=task.result)
+    return replace(whole, result=result)
+
+
+def _with_tracebacks(engine: Engine, steps: tuple[StepView, ...]) -> list[StepView]:
+    """Completes the errors that a page has without their tracebacks, see lua/lib/outcome.lua."""
+    ids = [one.id for one in steps if one.error and one.error.get("traceback", "") is None]
+    records = blobs.read_records(engine, ids)
+    errors = {one: read_task(one, record).error for one, record in records.items() if record}
+    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in steps]
 
 
 def read_flow_progress(engine: Engine, view: FlowView) -> FlowProgress:

@@ -15,6 +15,7 @@ from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.errors import UnrecognizedData
+from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.model import BY_LETTER, TaskState
 
@@ -261,7 +262,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         state = BY_LETTER[fields[0][0]]
         started = len(fields) >= _FULL_LENGTH
         flags = fields[7] if started else ""
-        value = read_json(outcome) if outcome else None
+        value = read_json(inline_part(outcome or b"") or b"null")
         return replace(
             step,
             state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,

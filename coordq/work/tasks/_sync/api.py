@@ -262,7 +262,8 @@ class TasksAPI(TaskListAPI):
 
     def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
-        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        return blobs.load_task(self._engine, task, from_store=False)
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -275,7 +276,7 @@ class TasksAPI(TaskListAPI):
         InvalidSetting (no-blob-store) and CoordqError (blob-lost).
         """
         task = (self._engine.run(get_task(task_id))).task
-        return blobs.load_task(self._engine, task) if load_blobs else task
+        return blobs.load_task(self._engine, task, from_store=load_blobs)
 
     def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -397,7 +398,7 @@ class TasksAPI(TaskListAPI):
                 id=task_id,
                 state=answer,
             )
-        return (self._engine.run(get_task(task_id))).task
+        return self.get(task_id, load_blobs=False)
 
     @overload
     def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...

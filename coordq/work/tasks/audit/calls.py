@@ -31,6 +31,7 @@ _RECORD_START: Final = re.compile(
 _OPTION: Final = re.compile(r" ([prdT])=([^ ]+)")
 _KINDS_BY_PREFIX: Final = {
     "p:": "payload",
+    "o:": "payload",
     "unique:": "unique",
     "ready:": "line",
     "queue:": "queue",

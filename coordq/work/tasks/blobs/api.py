@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,7 +20,7 @@ from coordq.base.json_fields import read_json
 from coordq.engine import keys
 from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, pages
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
 from coordq.work.tasks.blobs.model import (
     INLINE_MAX,
@@ -27,10 +28,11 @@ from coordq.work.tasks.blobs.model import (
     NAME,
     VALUE_MAX,
     BlobReference,
+    ResultReference,
     write_reference,
 )
 from coordq.work.tasks.calls.queries import by_shard
-from coordq.work.tasks.model import Task
+from coordq.work.tasks.model import Task, task_not_found
 
 if TYPE_CHECKING:
     from coordq.engine.redis_url import RedisURL
@@ -43,6 +45,7 @@ HOLD_S: Final = 3600
 """How long a new blob is kept although its task has not been created yet."""
 SWEEP_PAGE: Final = 100
 PAUSE_MAX_S: Final = 5.0
+_OUTCOME_SIZE: Final = re.compile(rb"\n@(\d+)")
 _log = logging.getLogger("coordq.blobs")
 
 
@@ -114,29 +117,62 @@ async def load(engine: AsyncEngine, text: bytes, *, patient: bool = True) -> byt
     return await _get(engine, read_json(text), patient=patient) if text.startswith(MARK) else text
 
 
-async def load_value(engine: AsyncEngine, value: Any) -> Any:
-    """Returns the value of a BlobReference, and any other value as it is. Raises as `load`."""
-    if not isinstance(value, BlobReference):
+async def load_value(engine: AsyncEngine, value: Any, *, from_store: bool = True) -> Any:
+    """Returns the value that a reference stands for, and any other value as it is.
+
+    from_store: False leaves a BlobReference as it is. Raises as `load`, and TaskNotFound.
+    """
+    if isinstance(value, ResultReference):
+        task_id = value["$result"]
+        record, result = await _read_outcomes(engine, [task_id])
+        if not record or not result or record[:1] != b"s":
+            raise task_not_found(task_id)
+        return read_json(result)
+    if not from_store or not isinstance(value, BlobReference):
         return value
     body = await _get(engine, value, patient=True)
     return await run_in_thread(lambda: read_json(body))
 
 
-async def load_task(engine: AsyncEngine, task: Task) -> Task:
-    """Returns a task with its large arguments and result. Raises as `load`."""
-    args, result = await load_value(engine, task.args), await load_value(engine, task.result)
-    return replace(task, args=args, result=result)
+async def load_task(engine: AsyncEngine, task: Task, *, from_store: bool = True) -> Task:
+    """Returns a task with its large arguments and result; see `load_value`."""
+    args = await load_value(engine, task.args, from_store=from_store)
+    result = await load_value(engine, task.result, from_store=from_store)
+    is_same = args is task.args and result is task.result
+    return task if is_same else replace(task, args=args, result=result)
 
 
 async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:
-    """Returns the records of tasks on any shards; None for those without one."""
+    """Returns the records of tasks on any shards, with their outcomes; None for missing ones."""
     found: dict[str, bytes | None] = {}
     for group in by_shard(sorted(ids)):
         shard = shard_of(group[0])
         root = keys.root(engine.namespace, shard)
         texts = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
-        found |= zip(group, texts, strict=True)
+        found |= await with_outcomes(engine, dict(zip(group, texts, strict=True)))
     return found
+
+
+async def with_outcomes(
+    engine: AsyncEngine, records: dict[str, bytes | None]
+) -> dict[str, bytes | None]:
+    """Puts the outcomes that are stored outside records of one shard into these, by id."""
+    marks = ((one, _OUTCOME_SIZE.search(record or b"")) for one, record in records.items())
+    sizes = {one: int(mark[1]) for one, mark in marks if mark}
+    for ids in pages(sizes, sizes.__getitem__):
+        texts = await _read_outcomes(engine, ids)
+        for one, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
+            mark = _OUTCOME_SIZE.search(record or b"")
+            records[one] = record[: mark.start() + 1] + outcome if mark and outcome else record
+    return records
+
+
+async def _read_outcomes(engine: AsyncEngine, ids: Sequence[str]) -> Any:
+    """Reads the record and the outcome of each task in one command, so that they agree."""
+    shard = shard_of(ids[0])
+    root = keys.root(engine.namespace, shard)
+    names = (key(root, one) for one in ids for key in (keys.task, keys.outcome))
+    return await engine.execute(shard, "MGET", *names)
 
 
 async def read_with_results(

@@ -25,6 +25,15 @@ class BlobReference(dict[str, Any]):
     """Stands for a value that was not loaded. Its keys are `$blob`, `bytes` and `sha256`."""
 
 
+class ResultReference(dict[str, Any]):
+    """Stands for a result that is in Redis, outside its record. `$result` is the id of its task."""
+
+
+def inline_part(line: bytes) -> bytes:
+    """Returns the JSON in the last line of a record, see lua/lib/outcome.lua."""
+    return line.lstrip(b"@0123456789") if line[:1] == b"@" else line
+
+
 def write_reference(name: str, size: int, sha256: str) -> bytes:
     """Returns the text that Redis holds for a blob."""
     return MARK + f'"{name}","bytes":{size},"sha256":"{sha256}"}}'.encode()

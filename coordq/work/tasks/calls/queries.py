@@ -122,11 +122,12 @@ def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[
     """Return the tasks that have ended, and None for each of the others.
 
     mailbox: receives the others when they end; see `read_completion`.
-    ids: up to 500 of one shard. The reply raises TaskNotFound.
+    ids: up to 500 of one shard. The reply has as many of them as fit, at least one, and raises
+        TaskNotFound.
     """
 
     def read(reply: Any) -> list[Task | None]:
-        return [_read_if_ended(task_id, record) for task_id, record in zip(ids, reply, strict=True)]
+        return list(map(_read_if_ended, ids, reply))
 
     return Call("tasks/notify_on_completion", shard_of(ids[0]), (mailbox, *ids), read)
 

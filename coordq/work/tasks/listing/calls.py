@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import PAGE, Call
 from coordq.errors import UnrecognizedData
+from coordq.work.tasks.blobs.model import inline_part
 from coordq.work.tasks.listing.model import NEVER_MS, ScanRow, Selection
 from coordq.work.tasks.model import Task, read_task, unrecognized_task
 
@@ -32,7 +33,7 @@ def list_tasks(
     def read_row(text: bytes) -> ScanRow:
         head, after, stored = text.decode(errors="replace").split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
-        error = _read_error(stored, name) if errors or by_error else ("", "")
+        error = _read_error(inline_part(stored.encode()), name) if errors or by_error else ("", "")
         return ScanRow(task_id, int(since_ms), after, shard, name, error)
 
     def read(reply: Any) -> Scan:
@@ -45,7 +46,7 @@ def list_tasks(
     return Call("tasks/list_tasks", shard, args, read)
 
 
-def _read_error(stored: str, name: str) -> tuple[str, str]:
+def _read_error(stored: bytes, name: str) -> tuple[str, str]:
     error = (unrecognized_task("", b"").error or {}) if name == "?" else parse_object(stored)
     return str(error.get("type", "")), str(error.get("message", ""))
 

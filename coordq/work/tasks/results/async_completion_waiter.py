@@ -126,10 +126,12 @@ class AsyncCompletionWaiter(Generic[T]):
                     await self._look_up_one(waiting, subject)
 
     async def _look_up(self, waiting: _Waiting[T], ids: Sequence[str]) -> None:
-        found = await self._engine.run(self._kind.watch(ids, self.mailbox))
-        for subject, ended in zip(ids, found, strict=True):
-            if ended is not None:
-                _resolve(waiting, subject, ended)
+        while ids:
+            found = await self._engine.run(self._kind.watch(ids, self.mailbox))
+            for subject, ended in zip(ids, found, strict=False):
+                if ended is not None:
+                    _resolve(waiting, subject, ended)
+            ids = ids[len(found) :]
 
     async def _look_up_one(self, waiting: _Waiting[T], subject: str) -> None:
         try:

@@ -145,7 +145,9 @@ class AsyncTaskPoller(AsyncProgressPoller[Task]):
             for chunk in chunks(list(of_shard), TASKS_PER_CALL):
                 names = (key(root, one) for one in chunk for key in (keys.task, keys.progress))
                 texts = await self._engine.execute(shard, "MGET", *names)
-                found.update(zip(chunk, map(_task, chunk, texts[::2], texts[1::2]), strict=True))
+                records = dict(zip(chunk, texts[::2], strict=True))
+                whole = (await blobs.with_outcomes(self._engine, records)).values()
+                found.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
         return found
 
     async def _loaded(self, snapshot: Task) -> Task:

@@ -212,6 +212,13 @@ def arguments_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str
 
 
 @planted_error
+def outcome_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+    """It would take memory for ever."""
+    shard.execute("SET", shard.key(f"o:{UNKNOWN_ID}"), "{}")
+    return UNKNOWN_ID, "the outcome of a missing task"
+
+
+@planted_error
 def cancel_of_a_ready_task(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """It would cancel a later run."""
     shard.execute("SADD", shard.key("cancels"), ids["ready"])

@@ -35,6 +35,7 @@ from coordq.errors import InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
+from coordq.work.tasks.blobs._sync.api import load_task
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
 from coordq.work.tasks.model import Task
@@ -148,7 +149,8 @@ class EventRecorder:
         task, found = None, []
         if event.kind not in FLEET_EVENTS:
             with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
-                task = as_of(event, (self._engine.run(get_task(event.subject))).task)
+                stored = (self._engine.run(get_task(event.subject))).task
+                task = as_of(event, load_task(self._engine, stored, from_store=False))
         tenant = task.spec.tenant if task else unknown_tenant
         try:
             if rule:

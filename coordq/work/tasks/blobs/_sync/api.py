@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,7 +17,7 @@ from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine import keys
-from coordq.engine.call import Call
+from coordq.engine.call import Call, pages
 from coordq.engine.sync_concurrency import run_in_thread, sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
@@ -26,10 +27,11 @@ from coordq.work.tasks.blobs.model import (
     NAME,
     VALUE_MAX,
     BlobReference,
+    ResultReference,
     write_reference,
 )
 from coordq.work.tasks.calls.queries import by_shard
-from coordq.work.tasks.model import Task
+from coordq.work.tasks.model import Task, task_not_found
 
 if TYPE_CHECKING:
     from coordq.engine.redis_url import RedisURL
@@ -42,6 +44,7 @@ HOLD_S: Final = 3600
 """How long a new blob is kept although its task has not been created yet."""
 SWEEP_PAGE: Final = 100
 PAUSE_MAX_S: Final = 5.0
+_OUTCOME_SIZE: Final = re.compile(rb"\n@(\d+)")
 _log = logging.getLogger("coordq.blobs")
 
 
@@ -109,29 +112,60 @@ def load(engine: Engine, text: bytes, *, patient: bool = True) -> bytes:
     return _get(engine, read_json(text), patient=patient) if text.startswith(MARK) else text
 
 
-def load_value(engine: Engine, value: Any) -> Any:
-    """Returns the value of a BlobReference, and any other value as it is. Raises as `load`."""
-    if not isinstance(value, BlobReference):
+def load_value(engine: Engine, value: Any, *, from_store: bool = True) -> Any:
+    """Returns the value that a reference stands for, and any other value as it is.
+
+    from_store: False leaves a BlobReference as it is. Raises as `load`, and TaskNotFound.
+    """
+    if isinstance(value, ResultReference):
+        task_id = value["$result"]
+        record, result = _read_outcomes(engine, [task_id])
+        if not record or not result or record[:1] != b"s":
+            raise task_not_found(task_id)
+        return read_json(result)
+    if not from_store or not isinstance(value, BlobReference):
         return value
     body = _get(engine, value, patient=True)
     return run_in_thread(lambda: read_json(body))
 
 
-def load_task(engine: Engine, task: Task) -> Task:
-    """Returns a task with its large arguments and result. Raises as `load`."""
-    args, result = load_value(engine, task.args), load_value(engine, task.result)
-    return replace(task, args=args, result=result)
+def load_task(engine: Engine, task: Task, *, from_store: bool = True) -> Task:
+    """Returns a task with its large arguments and result; see `load_value`."""
+    args = load_value(engine, task.args, from_store=from_store)
+    result = load_value(engine, task.result, from_store=from_store)
+    is_same = args is task.args and result is task.result
+    return task if is_same else replace(task, args=args, result=result)
 
 
 def read_records(engine: Engine, ids: Collection[str]) -> dict[str, bytes | None]:
-    """Returns the records of tasks on any shards; None for those without one."""
+    """Returns the records of tasks on any shards, with their outcomes; None for missing ones."""
     found: dict[str, bytes | None] = {}
     for group in by_shard(sorted(ids)):
         shard = shard_of(group[0])
         root = keys.root(engine.namespace, shard)
         texts = engine.execute(shard, "MGET", *(keys.task(root, one) for one in group))
-        found |= zip(group, texts, strict=True)
+        found |= with_outcomes(engine, dict(zip(group, texts, strict=True)))
     return found
+
+
+def with_outcomes(engine: Engine, records: dict[str, bytes | None]) -> dict[str, bytes | None]:
+    """Puts the outcomes that are stored outside records of one shard into these, by id."""
+    marks = ((one, _OUTCOME_SIZE.search(record or b"")) for one, record in records.items())
+    sizes = {one: int(mark[1]) for one, mark in marks if mark}
+    for ids in pages(sizes, sizes.__getitem__):
+        texts = _read_outcomes(engine, ids)
+        for one, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
+            mark = _OUTCOME_SIZE.search(record or b"")
+            records[one] = record[: mark.start() + 1] + outcome if mark and outcome else record
+    return records
+
+
+def _read_outcomes(engine: Engine, ids: Sequence[str]) -> Any:
+    """Reads the record and the outcome of each task in one command, so that they agree."""
+    shard = shard_of(ids[0])
+    root = keys.root(engine.namespace, shard)
+    names = (key(root, one) for one in ids for key in (keys.task, keys.outcome))
+    return engine.execute(shard, "MGET", *names)
 
 
 def read_with_results(

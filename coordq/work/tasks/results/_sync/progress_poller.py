@@ -142,7 +142,9 @@ class TaskPoller(ProgressPoller[Task]):
             for chunk in chunks(list(of_shard), TASKS_PER_CALL):
                 names = (key(root, one) for one in chunk for key in (keys.task, keys.progress))
                 texts = self._engine.execute(shard, "MGET", *names)
-                found.update(zip(chunk, map(_task, chunk, texts[::2], texts[1::2]), strict=True))
+                records = dict(zip(chunk, texts[::2], strict=True))
+                whole = (blobs.with_outcomes(self._engine, records)).values()
+                found.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
         return found
 
     def _loaded(self, snapshot: Task) -> Task:
