@@ -10,11 +10,11 @@ from typing import Final, Generic, TypeVar
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.batch_calls import BatchCalls
+from coordq.engine.call import PAGE_BYTES
 
 T = TypeVar("T")
 R = TypeVar("R")
 BATCH_MAX: Final = 500
-BATCH_BYTES: Final = 1024 * 1024
 
 
 class AsyncBatcher(Generic[T, R]):
@@ -46,7 +46,7 @@ class AsyncBatcher(Generic[T, R]):
         while pending:
             batch: list[tuple[T, asyncio.Future[R]]] = []
             size = 0
-            while pending and len(batch) < BATCH_MAX and size < BATCH_BYTES:
+            while pending and len(batch) < BATCH_MAX and size < PAGE_BYTES:
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)

@@ -50,13 +50,15 @@ def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
         yield items[start : start + size]
 
 
-def pages(items: Iterable[T], size_of: Callable[[T], int], most: int = PAGE) -> Iterator[list[T]]:
-    """Yields `items` in lists that end after `most` of them, or at PAGE_BYTES."""
+def pages(
+    items: Iterable[T], size_of: Callable[[T], int], most: int = PAGE, size_max: int = PAGE_BYTES
+) -> Iterator[list[T]]:
+    """Yields `items` in lists that end after `most` of them, or at `size_max` bytes."""
     page, size = [], 0
     for item in items:
         page.append(item)
         size += size_of(item)
-        if len(page) == most or size >= PAGE_BYTES:
+        if len(page) == most or size >= size_max:
             yield page
             page, size = [], 0
     if page:

@@ -3,7 +3,7 @@ lib/grant_claims: gives the best ready tasks to one claimant, each with a lease 
 
 A fence is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. STRING
 claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply was lost asks again
-and gets the same tasks.
+and gets the same tasks. A grant ends with the task whose record and arguments bring it to 256 KiB.
 ]]
 --- @include lib/cancel
 --- @include lib/limit_admission
@@ -120,22 +120,48 @@ local function pop_entries(queue, list, amount)
   return entries
 end
 
-local limits_exist = false
+local limits_exist, bytes_left = false, 256 * 1024
+
+-- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a worker for them.
+local function return_entries(queue, list, entries, first, texts, owners)
+  local rest = {}
+  for i = #entries, first, -1 do
+    if owners then
+      get_fairness().undo_turn(owners[i], entries[i])
+    elseif string.sub(list, -1) ~= '~' then
+      rest[#rest + 1] = entries[i]
+    elseif texts[i] and parse_record(texts[i]) then
+      push_ready(queue, ready_list_of(parse_record(texts[i])), { entries[i] }, true)
+    else
+      add_unreadable_dead_letter(string.sub(entries[i], 1, 22), queue, route_of(list))
+    end
+  end
+  if #rest > 0 then return push_ready(queue, list, rest, true) end
+  get_fairness().update_index(queue, list)
+  wake_workers(queue, list, 1)
+end
 
 -- Takes tasks from a list; those that a limit refuses wait there. seen: ids that this call has taken, because an
 -- id may be in a list more than once, and its record says ready until the call grants it.
+-- Returns how many entries it has read, or math.huge if the budget of bytes is used up.
 local function take_tasks(queue, list, amount, tasks, seen)
   local entries, owners = pop_entries(queue, list, amount)
   if #entries == 0 then return 0 end
   local keys = {}
   for i, entry in ipairs(entries) do keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, 22) end
-  for i, text in ipairs(redis.call('MGET', unpack(keys))) do
+  local texts = redis.call('MGET', unpack(keys))
+  for i, text in ipairs(texts) do
+    if bytes_left <= 0 then
+      return_entries(queue, list, entries, i, texts, owners)
+      return math.huge
+    end
     local id, before = string.sub(entries[i], 1, 22), #tasks
     local task = text and string.match(id, '^[0-9a-v]*()') == 23 and parse_record(text)
     if not task then
       add_unreadable_dead_letter(id, queue, route_of(list))
     elseif task.state == 'q' and not seen[id] then
       task.id, seen[id] = id, true
+      bytes_left = bytes_left - #text - (string.byte(text, task.args_start) == 64 and task_bytes(task) or 0) -- 64: @
       local verdict = not limits_exist or get_admission().admit(task, entries[i])
       if verdict == true then tasks[#tasks + 1] = task end
       if verdict == 'parked' then seen[id] = nil end -- this call may still let it start
@@ -221,7 +247,7 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local tasks, seen, scanned = {}, {}, 0
   local rerouted, more_rerouted
   if limits_exist and redis.call('EXISTS', reroute_key) == 1 then
-    rerouted, more_rerouted = get_reroute().take(reroute_key, want)
+    rerouted, more_rerouted, bytes_left = get_reroute().take(reroute_key, want, bytes_left)
     for _, task in ipairs(rerouted) do
       if get_admission().admit(task, task.id) == true then tasks[#tasks + 1], seen[task.id] = task, true end
     end

@@ -20,13 +20,16 @@ function reroute.offer(task, delay_ms, body)
   redis.call('PEXPIRE', KEYS[1] .. 'marker:' .. task.queue .. ':' .. route, delay_ms + KEPT_MS)
 end
 
--- Makes up to `amount` tasks ready, without a list. Returns them, and whether the key may hold more.
-function reroute.take(key, amount)
-  local popped, tasks = redis.pcall('ZPOPMIN', key, amount), {}
-  for i = 1, #popped, 2 do
-    local id = popped[i]
-    local task = tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', id)) == tonumber(popped[i + 1]) and load_record(id)
+-- Makes up to `amount` tasks ready, without a list. Returns them, whether the key may hold more, and the bytes left.
+function reroute.take(key, amount, bytes_left)
+  local offers, tasks = redis.pcall('ZRANGE', key, 0, amount - 1, 'WITHSCORES'), {}
+  for i = 1, #offers, 2 do
+    if bytes_left <= 0 then break end
+    local id = offers[i]
+    redis.call('ZREM', key, id)
+    local task = tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', id)) == tonumber(offers[i + 1]) and load_record(id)
     if task and task.state == 'd' and not get_queue_settings(task.queue).paused then
+      bytes_left = bytes_left - task_bytes(task)
       task.state, task.version, task.since = 'q', task.version + 1, now
       redis.call('ZREM', KEYS[1] .. 'due', id)
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
@@ -36,5 +39,5 @@ function reroute.take(key, amount)
       tasks[#tasks + 1] = task
     end
   end
-  return tasks, #popped == 2 * amount
+  return tasks, #offers == 2 * amount or bytes_left <= 0, bytes_left
 end

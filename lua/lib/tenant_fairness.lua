@@ -221,6 +221,14 @@ local function make_fairness()
     return entries, owners
   end
 
+  -- Undoes the latest turn of a tenant, which has brought `entry`. The caller updates the index.
+  function fairness.undo_turn(owner, entry)
+    owner.pass = owner.pass - owner.stride
+    redis.call('LPUSH', ready_list_key(owner), entry)
+    redis.call('ZADD', KEYS[1] .. 'fair:' .. owner.queue .. ':' .. owner.fair_list, fairness.format_pass(owner.pass),
+      owner.tenant)
+  end
+
   function fairness.note_unused_turn(owner)
     owner.unused = (owner.unused or 0) + 1
     if owner.unused == 1 then unused[#unused + 1] = owner end

@@ -55,11 +55,13 @@ end
 if replaces then append('[' .. step .. ',' .. index .. ']') end
 if chunk ~= '' then append('[' .. step .. ',' .. index .. ',' .. chunk .. ']') end
 if digest then set('d:' .. index, digest) end
-while bytes > tonumber(ARGV[7]) and deleted < last - 2 do
+local most, oldest = tonumber(ARGV[7]), {}
+while bytes > most and deleted < last - 2 and #oldest < 2000 do
   deleted = deleted + 1
-  bytes = bytes - redis.call('HSTRLEN', key, deleted) - ITEM_BYTES
-  redis.call('HDEL', key, deleted)
+  oldest[#oldest + 1] = string.format('%d', deleted)
+  bytes = bytes - redis.call('HSTRLEN', key, oldest[#oldest]) - ITEM_BYTES
 end
+if #oldest > 0 then redis.call('HDEL', key, unpack(oldest)) end
 redis.call('HSET', key, 'last', last, 'deleted', deleted, 'bytes', bytes, unpack(fields))
 wake_readers(id)
 return 1

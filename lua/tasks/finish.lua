@@ -9,7 +9,7 @@ ARGV[3]  want      how many to claim, 0 for none
 ARGV[4]  lease_ms  as in tasks/claim
 ARGV[5]  queues    as in tasks/claim
 ARGV[6]  served    as in tasks/claim
-ARGV[7...]         outcomes, each:
+ARGV[7...]         outcomes, of about 256 KiB with their records, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
                    p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
                    "<kind> <units>": all that the run has spent, see limits/spend

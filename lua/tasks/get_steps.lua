@@ -9,9 +9,9 @@ ARGV[2]  skip      how many steps the earlier pages had
 Returns  {more, text, ...}  more: 1 when there is another page; text: as in tasks/store_step
          {}                 there is no such task
 
-A page ends after 500 steps, or when it has 1 MiB.
+A page ends after 500 steps, or when it has 256 KiB.
 ]]
-local STEPS_MAX, BYTES_MAX = 500, 1048576
+local STEPS_MAX, BYTES_MAX = 500, 256 * 1024
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[1]) == 0 then return {} end
 local key, skip = KEYS[1] .. 'steps:' .. ARGV[1], tonumber(ARGV[2])
 local reply, bytes = { 0 }, 0

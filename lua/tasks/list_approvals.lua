@@ -12,10 +12,10 @@ Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
          until_ms  when the wait times out; 0: never
          wait      JSON, see lib/suspend; for a step of a flow, its arguments
 
-ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 1 MiB.
+ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256 KiB.
 ]]
 --- @include lib/record
-local TASKS_MAX, BYTES_MAX = 100, 1048576
+local TASKS_MAX, BYTES_MAX = 100, 256 * 1024
 local reply, bytes = { '' }, 0
 for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], ARGV[2], 'LIMIT', 0, TASKS_MAX)) do
   local task = load_record(id)

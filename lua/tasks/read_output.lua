@@ -19,7 +19,7 @@ Returns  {page, ...}  for the first of them, as far as the budget goes. A page i
 The record of an unfinished task gets the flag f, so that its end and its spawns wake the readers.
 ]]
 --- @include lib/record
-local SLICE, SLICES_MAX, READERS_TTL_MS = 16, 16, 60000
+local SLICE, SLICES_MAX, READERS_TTL_MS = 4, 64, 60000
 local budget = 256 * 1024
 -- first, as Redis allows it at maxmemory: output can be read when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -9,7 +9,7 @@ ARGV[3]  keep_ms   how long tasks that wait later get it as well, see lib/signal
 ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
 
 Returns  {resumed, more}
-         resumed   how many tasks this call has resumed, at most 100
+         resumed   how many tasks this call has resumed, at most 100, whose copies of the value take about 256 KiB
          more      1 when others still wait: call again
          {"full"}  1,000 signals of that name are kept already: nothing was changed
 
@@ -26,7 +26,7 @@ stored under the nonce.
 --- @include lib/suspend
 --- @include lib/finalize_task
 local waits = get_waits()
-local PAGE = 100
+local PAGE, bytes_left = 100, 256 * 1024
 local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]
@@ -47,6 +47,7 @@ local function deliver(id)
   if not wait or wait.kind ~= 'signal' or wait.name ~= ARGV[1] then return 0 end
   -- an older one comes first, if its pages have not reached this task yet
   local value = is_kept and waits.take_signal(task, wait) or ARGV[2]
+  bytes_left = bytes_left - #value - #task.text
   if wait.is_step then
     waits.remove(task)
     end_task(task, 's', value, '')
@@ -61,6 +62,7 @@ local woken = 0
 for _, id in ipairs(ids) do
   redis.call('ZREM', waiters_key, id)
   woken = woken + deliver(id)
+  if bytes_left <= 0 then break end
 end
 flush_changes()
 return { woken, redis.call('ZCOUNT', waiters_key, '-inf', sent_us) > 0 and 1 or 0 }

@@ -19,6 +19,7 @@ from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
 from coordq.work.limits.calls import LimitWait
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
@@ -114,13 +115,7 @@ async def _unfinished_parents(engine: AsyncEngine, task: Task) -> list[tuple[str
 
     Each is name with id, and state.
     """
-    if not task.spec.depends_on:
-        return []
-    records: dict[str, bytes | None] = {}
-    for shard in set(map(shard_of, task.spec.depends_on)):
-        ids = [one for one in task.spec.depends_on if shard_of(one) == shard]
-        wanted = [keys.task(keys.root(engine.namespace, shard), one) for one in ids]
-        records |= zip(ids, await engine.execute(shard, "MGET", *wanted), strict=True)
+    records = await read_records(engine, task.spec.depends_on)
     found: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
         record = records[task_id]

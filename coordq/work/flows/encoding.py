@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordq.base.ids import child_id
-from coordq.engine.call import Argument
+from coordq.engine.call import Argument, pages
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
@@ -108,6 +108,10 @@ def encode_spec(
     return step.template.line_with_trace() + given
 
 
+def _size_of(step: PlannedStep) -> int:
+    return len(step.args) + len(step.template.spec_line) + EDGE_BYTES * len(step.parents)
+
+
 class FlowEncoder:
     """Iterates over the pages of a plan.
 
@@ -134,16 +138,7 @@ class FlowEncoder:
 
     def __iter__(self) -> Iterator[tuple[Argument, ...]]:
         """The arguments of each call of flows/stage_page, without the first four."""
-        page: list[PlannedStep] = []
-        size = 0
-        for step in self.plan.steps:
-            page.append(step)
-            size += len(step.args) + EDGE_BYTES * len(step.parents)
-            if len(page) == PAGE_STEPS_MAX or size > PAGE_BYTES_MAX:
-                yield self._page(page)
-                page, size = [], 0
-        if page:
-            yield self._page(page)
+        return map(self._page, pages(self.plan.steps, _size_of, PAGE_STEPS_MAX, PAGE_BYTES_MAX))
 
     def _page(self, steps: Sequence[PlannedStep]) -> tuple[Argument, ...]:
         joins = [join for step in steps for join in self._joins.get(step.id, ())]

@@ -262,8 +262,7 @@ class AsyncTasksAPI(AsyncTaskListAPI):
 
     async def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
-        task = await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
-        return await blobs.load_task(self._engine, task, from_store=False)
+        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 

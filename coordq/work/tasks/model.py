@@ -14,7 +14,7 @@ from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.work.tasks.blobs.model import ResultReference, inline_part, read_value
+from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -174,7 +174,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
     spec = read_spec(spec_line)
     outcome = _json(inline_part(rest[0])) if rest else None
     if state is TaskState.SUCCEEDED and rest and rest[0][:1] == b"@":
-        outcome = ResultReference({"$result": task_id})
+        outcome = BlobReference({"$result": task_id})
     arguments = inline if inline != b"@" else args
     worker = _text_at(fields, 5)
     return Task(

@@ -276,8 +276,10 @@ def _check_headers(headers: object) -> None:
         raise InvalidOption(
             "headers hold half a surrogate pair, which is not Unicode.", option="headers"
         ) from error
-    if sum(len(key) + len(value) for key, value in headers.items()) > HEADERS_MAX:
-        raise InvalidOption(f"headers hold over {HEADERS_MAX} characters.", option="headers")
+    size = sum(len(key) + len(value) for key, value in headers.items())
+    if size > HEADERS_MAX or len(write_headers(dict(headers))) > 4 * HEADERS_MAX:
+        most = f"{HEADERS_MAX} characters, or {4 * HEADERS_MAX} bytes as percent-encoded JSON"
+        raise InvalidOption(f"headers hold over {most}. Use arguments instead.", option="headers")
 
 
 def to_unix_ms(at: object, option: str = "at") -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
@@ -12,7 +12,7 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import new_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine.batch_calls import BatchCalls
-from coordq.engine.call import Call
+from coordq.engine.call import PAGE_BYTES, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
@@ -24,8 +24,6 @@ from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
-
-BATCH_BYTES: Final = 1024 * 1024
 
 
 class TaskBuilder:
@@ -112,7 +110,7 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
-    A call has at most 500 requests and about 1 MiB.
+    A call has at most 500 requests and about 256 KiB.
     """
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
@@ -126,12 +124,12 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             key = shard, template.on_full, template.batch_key
         places = open_.get(key)
-        if places is None or len(places) == BULK_MAX or sizes[key] > BATCH_BYTES:
+        if places is None or len(places) == BULK_MAX or sizes[key] >= PAGE_BYTES:
             places = open_[key] = []
             sizes[key] = 0
             done.append((key[1], places))
         places.append(at)
-        sizes[key] += len(request.args)
+        sizes[key] += len(request.args) + len(request.template.spec_line)
     return done
 
 
@@ -144,8 +142,8 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
         return shard_of(request.id), _shared_mode(template.on_full), template.batch_key
 
     def size(self, request: TaskRequest) -> int:
-        """Returns the size of the arguments."""
-        return len(request.args)
+        """Returns the size of the arguments and options."""
+        return len(request.args) + len(request.template.spec_line)
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""

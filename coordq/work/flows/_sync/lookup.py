@@ -10,7 +10,6 @@ from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
-from coordq.errors import TaskNotFound
 from coordq.work.flows.calls import delete
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
@@ -19,7 +18,6 @@ from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
 from coordq.work.flows.status.view import EdgeView, FlowView, StepView
 from coordq.work.tasks.blobs._sync import api as blobs
-from coordq.work.tasks.calls.queries import notify_on_completion
 from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
 
@@ -47,12 +45,8 @@ def _with_steps(engine: Engine, view: FlowView) -> FlowView:
     step = whole.returned_step()
     if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
         return whole
-    try:
-        (task,) = engine.run(notify_on_completion([step.id]))
-        result = blobs.load_value(engine, task and task.result, from_store=False)
-    except TaskNotFound:  # it has expired since
-        return whole
-    return replace(whole, result=result)
+    record = (blobs.read_records(engine, [step.id]))[step.id]  # it may have expired since
+    return replace(whole, result=read_task(step.id, record).result) if record else whole
 
 
 def _with_tracebacks(engine: Engine, steps: tuple[StepView, ...]) -> list[StepView]:

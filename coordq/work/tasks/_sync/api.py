@@ -262,8 +262,7 @@ class TasksAPI(TaskListAPI):
 
     def _wait(self, task_id: str, timeout: float | None) -> Task:
         queries.check_task_id(task_id)
-        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
-        return blobs.load_task(self._engine, task, from_store=False)
+        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 

@@ -28,7 +28,6 @@ from coordq.work.tasks.blobs.model import (
     NAME,
     VALUE_MAX,
     BlobReference,
-    ResultReference,
     write_reference,
 )
 from coordq.work.tasks.calls.queries import by_shard
@@ -120,10 +119,9 @@ async def load(engine: AsyncEngine, text: bytes, *, patient: bool = True) -> byt
 async def load_value(engine: AsyncEngine, value: Any, *, from_store: bool = True) -> Any:
     """Returns the value that a reference stands for, and any other value as it is.
 
-    from_store: False leaves a BlobReference as it is. Raises as `load`, and TaskNotFound.
+    from_store: False leaves values in the blob store. Raises as `load`, and TaskNotFound.
     """
-    if isinstance(value, ResultReference):
-        task_id = value["$result"]
+    if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = await _read_outcomes(engine, [task_id])
         if not record or not result or record[:1] != b"s":
             raise task_not_found(task_id)
@@ -138,8 +136,7 @@ async def load_task(engine: AsyncEngine, task: Task, *, from_store: bool = True)
     """Returns a task with its large arguments and result; see `load_value`."""
     args = await load_value(engine, task.args, from_store=from_store)
     result = await load_value(engine, task.result, from_store=from_store)
-    is_same = args is task.args and result is task.result
-    return task if is_same else replace(task, args=args, result=result)
+    return replace(task, args=args, result=result)
 
 
 async def read_records(engine: AsyncEngine, ids: Collection[str]) -> dict[str, bytes | None]:

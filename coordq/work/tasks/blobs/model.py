@@ -22,11 +22,10 @@ NAME: Final = re.compile(r"[0-9a-v]{22}\.[0-9a-f]{32}")
 
 
 class BlobReference(dict[str, Any]):
-    """Stands for a value that was not loaded. Its keys are `$blob`, `bytes` and `sha256`."""
+    """Stands for a value that was not loaded. Its keys are `$blob`, `bytes` and `sha256`.
 
-
-class ResultReference(dict[str, Any]):
-    """Stands for a result that is in Redis, outside its record. `$result` is the id of its task."""
+    For a result that is in Redis, outside its record, the only key is `$result`: the task's id.
+    """
 
 
 def inline_part(line: bytes) -> bytes:

@@ -46,6 +46,8 @@ class Claim:
     """What was left of its total timeout at the claim, by Redis's clock; None: not known."""
     unreadable: str = ""
     """Why its record cannot be read, if so. Then only `id`, `fence` and `key` are true."""
+    size: int = field(default=0, compare=False)
+    """Bytes of its record."""
 
     @property
     def name(self) -> str:
@@ -142,6 +144,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         f"{text_id}|{token}",
         not rest.endswith(b" -") and b"s" in rest.rpartition(b" ")[2],
         total_left_ms=_total_left_ms(more[0]) if more else None,
+        size=len(record),
     )
 
 

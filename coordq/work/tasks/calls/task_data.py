@@ -29,10 +29,13 @@ def start_suspect(claim_key: str) -> Call[bool]:
     return Call("tasks/start_suspect", shard_of(claim_key), (claim_key,), lambda reply: reply == 1)
 
 
-def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes]]]:
+def get_checkpoints(
+    shard: int, ids: Sequence[str], at: bytes = b"0"
+) -> Call[list[dict[str, bytes]]]:
     """Read what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
 
-    Only needed for tasks whose claim says so (`Claim.saved`).
+    Only needed for tasks whose claim says so (`Claim.saved`). Tasks that did not fit have `wait`,
+    `until` and `cursor`: ask for them again, with the cursor of the first as `at`.
     """
 
     def read(reply: Any) -> list[dict[str, bytes]]:
@@ -41,7 +44,7 @@ def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes
             for flat in reply
         ]
 
-    return Call("tasks/get_checkpoints", shard, tuple(ids), read)
+    return Call("tasks/get_checkpoints", shard, (at, *ids), read)
 
 
 def clip(line: str) -> str:

@@ -72,8 +72,12 @@ class InputLoader:
         """The same claims, with the saved states of their tasks."""
         kept: dict[str, dict[str, bytes]] = {}
         for group in by_shard([claim.id for claim, _ in batch if claim.has_checkpoint]):
-            found = await self._engine.run(get_checkpoints(shard_of(group[0]), group))
-            kept |= zip(group, found, strict=True)
+            cursors = dict.fromkeys(group, b"0")
+            while ids := list(cursors):
+                call = get_checkpoints(shard_of(ids[0]), ids, cursors[ids[0]])
+                found = dict(zip(ids, await self._engine.run(call), strict=True))
+                cursors = {one: found[one].pop("cursor") for one in ids if "cursor" in found[one]}
+                kept |= {one: kept.get(one, {}) | found[one] for one in ids}
         return [one if one[0].id not in kept else _with_state(one, kept) for one in batch]
 
     async def _resolve_inputs(self, batch: list[Waiting]) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import pages
 from coordq.errors import CoordqError
 from coordq.work.tasks.calls.task_data import LINES_MAX, append_output
 from coordq.work.tasks.progress import Progress
@@ -93,11 +94,9 @@ class ProgressReporter:
             output = self._pending.pop(member, None)
         if output is None:
             return
-        lines = list(output.lines)
         progress = output.progress
         try:
-            for first in range(0, max(1, len(lines)), LINES_MAX):
-                chunk = lines[first : first + LINES_MAX]
+            for chunk in list(pages(output.lines, lambda line: 4 * len(line), LINES_MAX)) or [[]]:
                 await self._engine.run(append_output(member, progress=progress, lines=chunk))
                 progress = None
         except CoordqError as error:

@@ -26,6 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.call import pages
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, read_route
@@ -311,8 +312,10 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
-        batch = self._outcomes[:most]
-        del self._outcomes[:most]
+        batch = next(
+            pages(self._outcomes, lambda one: one[0].claim.size + len(one[1].body), most), []
+        )
+        del self._outcomes[: len(batch)]
         self._woken = False
         if self._outcomes:
             self._wake_committer()

@@ -27,7 +27,6 @@ from coordq.work.tasks.blobs.model import (
     NAME,
     VALUE_MAX,
     BlobReference,
-    ResultReference,
     write_reference,
 )
 from coordq.work.tasks.calls.queries import by_shard
@@ -115,10 +114,9 @@ def load(engine: Engine, text: bytes, *, patient: bool = True) -> bytes:
 def load_value(engine: Engine, value: Any, *, from_store: bool = True) -> Any:
     """Returns the value that a reference stands for, and any other value as it is.
 
-    from_store: False leaves a BlobReference as it is. Raises as `load`, and TaskNotFound.
+    from_store: False leaves values in the blob store. Raises as `load`, and TaskNotFound.
     """
-    if isinstance(value, ResultReference):
-        task_id = value["$result"]
+    if isinstance(value, BlobReference) and (task_id := value.get("$result")):
         record, result = _read_outcomes(engine, [task_id])
         if not record or not result or record[:1] != b"s":
             raise task_not_found(task_id)
@@ -133,8 +131,7 @@ def load_task(engine: Engine, task: Task, *, from_store: bool = True) -> Task:
     """Returns a task with its large arguments and result; see `load_value`."""
     args = load_value(engine, task.args, from_store=from_store)
     result = load_value(engine, task.result, from_store=from_store)
-    is_same = args is task.args and result is task.result
-    return task if is_same else replace(task, args=args, result=result)
+    return replace(task, args=args, result=result)
 
 
 def read_records(engine: Engine, ids: Collection[str]) -> dict[str, bytes | None]:
