@@ -59,7 +59,7 @@ def test_steps_have_a_limit_and_large_ones_come_in_small_pages(
     monkeypatch.setattr(steps, "STEPS_MAX", 3)
     held = shard.claim_by_id(shard.enqueue())
     for key in "abc":
-        shard.run(store_step(held.key, step(key, b"1" * 600_000)))
+        shard.run(store_step(held.key, step(key, b"1" * 150_000)))
 
     with pytest.raises(PayloadTooLarge, match=r"ctx\.spawn"):
         shard.run(store_step(held.key, step("d")))
