@@ -18,6 +18,8 @@ PROGRAMS: Final = {
     "partition": "chaos.drills.partition",
     "screenshots": "dashboard.screenshots",
     "bench-dashboard": "dashboard.benchmark",
+    "bench-calls": "benchmarks.calls.benchmark",
+    "bench-neighbours": "benchmarks.calls.neighbours",
     "swarm": "benchmarks.swarm",
     "compare-rq": "benchmarks.comparisons.compare_rq",
     "evaluate-routes": "benchmarks.routes.evaluate_routes",

@@ -1,0 +1,1 @@
+"""The longest call of every script, and what the worst calls cost another namespace."""
