@@ -77,6 +77,9 @@ LUA_KEYS = {
     "bus:participants:<session_id>": (
         "The participants of a session: HASH of name to `<state> <at> <nth> <role>`."
     ),
+    "bus:pattern-index": (
+        "The patterns of groups and capacities, sorted: ZSET, see lua/lib/pattern_index.lua."
+    ),
     "bus:patterns": "Patterns of the groups that have any: HASH.",
     "bus:pending-acks:<channel>": (
         "How many groups have not acknowledged an entry: HASH, for entries of several groups."

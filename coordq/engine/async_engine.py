@@ -15,7 +15,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import connect_errors, fake, replication, schema
 from coordq.engine.async_socket import AsyncSocketConnection, is_plain
-from coordq.engine.call import Argument, Call, blocking
+from coordq.engine.call import Argument, Call, blocking, next_page
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import retry_until_connected_async
 from coordq.engine.redis_errors import (
@@ -353,7 +353,10 @@ class DedicatedConnection:
         packed = self._engine.encoder.pack(call)
         if call.replicas:
             await self._check_replicas()
-        return read_reply(call, await self._repeat_if_lost(lambda: self._run_script(call, packed)))
+        reply = await self._repeat_if_lost(lambda: self._run_script(call, packed))
+        while call.paged and reply[0]:
+            reply = await self.run(next_page(call, reply))
+        return read_reply(call, reply)
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command; timeout_s as in AsyncEngine.execute."""

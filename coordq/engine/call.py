@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -40,6 +41,26 @@ class Call(Generic[T]):
     replicas: int = 0
     """How many replicas the call waits for. If any, `read` gets the reply and how many have
     confirmed. See `coordq.engine.replication`."""
+    paged: bool = False
+    """Whether the script works in pages. Its last argument and first result are then a cursor, ""
+    at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
+
+
+def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
+    """Returns the call for the page after `reply`. Its result is the reply with that page added.
+
+    Lists are joined. Of other values, the first that is not nil counts.
+    """
+
+    def join(page: list[Any]) -> list[Any]:
+        joined = page[:1]
+        for old, new in zip_longest(reply[1:], page[1:]):
+            if isinstance(old, list):
+                old.extend(new or ())
+            joined.append(new if old is None else old)
+        return joined
+
+    return Call(call.script, call.shard, (*call.args[:-1], reply[0]), join)
 
 
 def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:

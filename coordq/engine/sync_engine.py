@@ -20,7 +20,7 @@ import redis
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.engine import connect_errors, fake, replication, schema
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, next_page
 from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import (
     REPLACED,
@@ -126,6 +126,8 @@ class Engine:
                 where=self.address.shown,
                 redis_timeout_s=self.redis_timeout_s,
             )
+        while call.paged and reply[0]:
+            reply = self.run(next_page(call, reply))
         return read_reply(call, reply)
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
@@ -270,7 +272,7 @@ class Engine:
     def _send(self, call: Call[Any]) -> ServerConnection | None:
         """Send a call. Returns None if that failed; then `_receive` makes the whole call."""
         packed = self._encoder.pack(call)
-        if call.replicas:
+        if call.replicas or call.paged:
             return None
         try:
             connection = self._get_connection(call.shard)

@@ -5,49 +5,46 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's
 ARGV[2]  after_ms  an agent that names stand-ins and is offline for so long gets the first that is online
+ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {offline, stand_ins}: how many agents went offline, and how many got a stand-in
+Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
 ]]
 --- @include lib/clock
 --- @include lib/epoch
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/agents
+--- @include lib/pages
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local left, added = 0, 0
 
--- Returns the worker after this one, without looking at all its agents.
-local function next_worker(after)
-  local from = after and '(' .. after .. '!' or '-'
-  local pair = redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', 0, 1)[1]
-  return pair and string.match(pair, '^[^ ]+')
+-- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes on, or "".
+local function check_workers(from)
+  while budget > 0 do
+    local pair = redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
+    if not pair then return '' end
+    local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
+    local alive = is_alive(worker)
+    if not alive and remove_host(worker, name) then left = left + 1 end
+    from, budget = '(' .. (alive and worker .. '!' or pair), budget - (alive and 2 or 15)
+  end
+  return from
 end
 
-local worker = next_worker()
-while worker do
-  if not is_alive(worker) then
-    for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
-      if remove_host(worker, name) then left = left + 1 end
-    end
-  end
-  worker = next_worker(worker)
-end
-
-local external = redis.call('HGETALL', KEYS[1] .. 'external-agents')
-for i = 1, #external, 2 do
-  if not is_external(external[i]) then
-    redis.call('HDEL', KEYS[1] .. 'external-agents', external[i])
-    note_offline(external[i], 'its heartbeats stopped')
-    left = left + 1
-  end
+local function check_external(name)
+  if is_external(name) then return end
+  redis.call('HDEL', KEYS[1] .. 'external-agents', name)
+  note_offline(name, 'its heartbeats stopped')
+  left, budget = left + 1, budget - 10
 end
 
 local function named_stand_ins(name)
   local agent = load_agent(name)
   if not agent then return {} end
+  budget = budget - 10 - #agent.profile / COMMAND_BYTES
   for _, text in ipairs({ agent.override, agent.profile }) do
     if string.find(text, '"stand_ins"', 1, true) then
       local _, facts = pcall(cjson.decode, text)
@@ -57,16 +54,18 @@ local function named_stand_ins(name)
   return {}
 end
 
-local offline = redis.call('HGETALL', KEYS[1] .. 'offline-agents')
-for i = 1, #offline, 2 do
-  local name = offline[i]
-  if now - (tonumber(offline[i + 1]) or now) >= tonumber(ARGV[2]) and not stand_in_of(name) then
-    for _, by in ipairs(named_stand_ins(name)) do
-      if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
-        added = added + 1
-        break
-      end
+local function check_offline(name, since)
+  if now - (tonumber(since) or now) < tonumber(ARGV[2]) or stand_in_of(name) then return end
+  for _, by in ipairs(named_stand_ins(name)) do
+    if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
+      added = added + 1
+      return
     end
   end
 end
-return { left, added }
+
+local phase, from = string.match(ARGV[3] == '' and 'w-' or ARGV[3], '^(%l)(.*)$')
+if phase == 'w' then from = check_workers(from) end
+if phase == 'e' or from == '' then phase, from = 'e', scan_each('HSCAN', KEYS[1] .. 'external-agents', from, check_external, 50) end
+if phase == 'o' or from == '' then phase, from = 'o', scan_each('HSCAN', KEYS[1] .. 'offline-agents', from, check_offline, 50) end
+return { from == '' and '' or phase .. from, { left }, { added } }

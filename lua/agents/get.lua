@@ -5,9 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since     the revision that the caller has; 0: none
 ARGV[2]  live      1: also what the workers report | 0: without
+ARGV[3]  cursor    see lib/pages; the revision of the first page counts, so a later call gets what changes meanwhile
 
-Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, text, ...},
-         {name, since_ms, ...}, {info, ...}, {name, totals, ...}}
+Returns  {cursor, now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, text, ...},
+         {name, since_ms, ...}, {worker, info, ...}, {name, totals, ...}}
          all       1: these are all known agents | 0: only those that changed
          record    see lib/agents; false when it was deleted
          the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two false when
@@ -16,43 +17,32 @@ Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, 
          totals    of registered agents, see agents/add_totals; false when `live` is 0
 ]]
 --- @include lib/clock
+--- @include lib/pages
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'
 local revision =
   tonumber(string.sub(string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*'), 1, 16)) or 0
 local oldest = tonumber(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES')[2] or '0')
+local CHANGES_MAX, cursor, records = 200, ARGV[3], {}
 local all = since == 0 or since > revision or since < oldest
-local records = {}
-if all then
-  records = redis.call('HGETALL', KEYS[1] .. 'agents')
-elseif since < revision then
-  for _, name in ipairs(redis.call('ZRANGEBYSCORE', moved_key, '(' .. ARGV[1], '+inf')) do
-    records[#records + 1] = name
-    records[#records + 1] = redis.call('HGET', KEYS[1] .. 'agents', name)
+if cursor == '' then
+  local changed = not all and since < revision
+    and redis.call('ZRANGEBYSCORE', moved_key, '(' .. ARGV[1], '+inf', 'LIMIT', 0, CHANGES_MAX) or {}
+  all = all or #changed == CHANGES_MAX
+  for i, name in ipairs(all and {} or changed) do
+    records[2 * i - 1], records[2 * i] = name, redis.call('HGET', KEYS[1] .. 'agents', name)
   end
+  local live = ARGV[2] == '1'
+  cursor = (all and '0 0' or '- 0') .. ((live or all or since < revision) and ' 0 0' or ' - -') .. (live and ' 0 0' or ' - -')
 end
-local external, offline, infos = false, false, false
-if ARGV[2] == '1' or all or since < revision then
-  external, offline = redis.call('HGETALL', KEYS[1] .. 'external-agents'),
-    redis.call('HGETALL', KEYS[1] .. 'offline-agents')
-end
-if ARGV[2] == '1' then
-  infos = {}
-  for _, worker in ipairs(redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1)) do
-    infos[#infos + 1] = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or nil
-  end
-end
-local totals = ARGV[2] == '1' and {}
-local registered = totals and redis.call('HKEYS', KEYS[1] .. 'agents') or {}
-for first = 1, #registered, 1000 do
-  local last = math.min(first + 999, #registered)
-  for i, text in ipairs(redis.call('HMGET', KEYS[1] .. 'agent-totals', unpack(registered, first, last))) do
-    if text then
-      totals[#totals + 1] = registered[first + i - 1]
-      totals[#totals + 1] = text
-    end
+local next_cursor, pages = scan_together(cursor,
+  'HSCAN agents HSCAN stand-ins HSCAN external-agents HSCAN offline-agents ZSCAN workers HSCAN agent-totals')
+local stored, totals = pages['agent-totals'], pages['agent-totals'] and {}
+for i = 1, stored and #stored or 0, 2 do
+  if redis.call('HEXISTS', KEYS[1] .. 'agents', stored[i]) == 1 then
+    totals[#totals + 1], totals[#totals + 2] = stored[i], stored[i + 1]
   end
 end
 return {
-  now, string.format('%.0f', revision), all and 1 or 0, records, redis.call('HGETALL', KEYS[1] .. 'stand-ins'),
-  external, offline, infos, totals,
+  next_cursor, now, string.format('%d', revision), all and 1 or 0, pages.agents or records, pages['stand-ins'],
+  pages['external-agents'], pages['offline-agents'], pages.workers and read_infos(pages.workers), totals,
 }

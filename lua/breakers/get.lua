@@ -4,9 +4,10 @@ breakers/get: returns circuit breakers; shard 0 only.
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1...]         subjects; none: all, those that were written last first, up to 1,000
+last     cursor    "" to begin, then what the last call returned: the subjects that are left
 
-Returns  {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good, trials, own,
-           thresholds, who, why}, ...}
+Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good, trials, own,
+           thresholds, who, why}, ...}}
          known     0 when nothing is stored about it: it is closed
          window    {calls, failures} in the window
          totals    {calls, failures, refused} since it was created
@@ -18,11 +19,12 @@ Returns  {{subject, known, state, forced, wait_ms, since_ms, opened, window, tot
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/breaker
-local MOST = 1000
+local MOST, PAGE, cursor = 1000, 50, table.remove(ARGV)
 local index = KEYS[1] .. 'breakers'
-local subjects, found = ARGV, {}
-if #subjects == 0 then subjects = redis.call('ZREVRANGE', index, 0, MOST - 1) end
-for _, subject in ipairs(subjects) do
+local subjects, found = cursor ~= '' and cursor or table.concat(ARGV, ' '), {}
+if subjects == '' then subjects = table.concat(redis.call('ZREVRANGE', index, 0, MOST - 1), ' ') end
+for at, subject in string.gmatch(subjects, '()([^ ]+)') do
+  if #found == PAGE then return { string.sub(subjects, at), found } end
   local wanted = #ARGV > 0 or redis.call('TYPE', KEYS[1] .. 'breaker:' .. subject).ok == 'hash'
   local breaker = wanted and load_breaker(subject, true) or {}
   if not breaker.known then redis.call('ZREM', index, subject) end
@@ -36,4 +38,4 @@ for _, subject in ipairs(subjects) do
     }
   end
 end
-return found
+return { '', found }

@@ -21,8 +21,9 @@ ARGV[6...]         settled messages, for one group and stream each:
          numbers   "number number ...", one for each entry: a: its size, bytes of h and b; else which delivery
                    it was, as `attempt` said
          amount    how many ids of entries follow, 1 to 500
+last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
-Returns  {batches, next_due_ms, more, missing}
+Returns  {cursor} if settling has used up the budget of the call, else {"", batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
                       header, body, and if the width is 4 "<expires_ms or nothing> <channel, if it was
                       requeued>". A stream that begins with e holds events, with the text of lib/event as body;
@@ -41,29 +42,19 @@ it. Others have a negative `attempt`, and count when bus/start_deliveries says t
 -- first, as Redis allows it at maxmemory: acknowledgements free memory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/topic
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/acknowledge
 --- @include lib/listener_delivery
-local REMEMBERED_MS, WANT_MAX, NOBODY = 60000, 500, '-'
-local consumer, left = ARGV[1], tonumber(ARGV[3])
+local REMEMBERED_MS, WANT_MAX, NOBODY = '60000', 500, '-'
+local cursor, consumer, left = table.remove(ARGV), ARGV[1], tonumber(ARGV[3])
 local batches, receipts = {}, { ARGV[2] }
 local group_names, interrupt, limits = string.match(ARGV[5], '^([^\n]*)\n?(%d?)(.*)$')
-local expired_left = 200 -- with so many expired messages a call has done enough
 local is_worker = interrupt ~= ''
 local PREFETCH_MS, joins, prefetches = 100, string.sub(ARGV[4], 1, 1) == '1', string.sub(ARGV[4], 2) == 'p'
 
 local function counts_later(group, attempt)
   return prefetches and (attempt > 1 or (get_group_settings(group) or {}).deliveries == 1)
-end
-
-local function have_only_body(entries)
-  for _, entry in ipairs(entries) do
-    local fields = entry[2]
-    if #fields ~= 4 or fields[1] ~= 'h' or fields[3] ~= 'b' then return false end
-  end
-  return true
 end
 
 local function split_fields(fields)
@@ -80,21 +71,25 @@ end
 
 -- Adds to one flat list, because Redis sends each nested list in a packet of its own.
 local function add_batch(group, stream, attempt, entries, note)
-  local at, plain = #batches + 1, have_only_body(entries)
-  local width = plain and 3 or 4
-  if counts_later(group, attempt) then attempt = -attempt end
-  batches[at] = group .. ' ' .. stream .. ' ' .. attempt .. ' ' .. #entries .. ' ' .. width
-  if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
-  for _, entry in ipairs(entries) do
-    local fields = entry[2]
-    batches[at + 1] = entry[1]
-    if plain then
-      batches[at + 2], batches[at + 3] = fields[2], fields[4]
-    else
-      batches[at + 2], batches[at + 3], batches[at + 4] = split_fields(fields)
-    end
-    at = at + width
+  local at, width, bytes = #batches + 1, 3, 0
+  for i = 1, #entries do
+    local fields = entries[i][2]
+    if #fields ~= 4 or fields[1] ~= 'h' or fields[3] ~= 'b' then width = 4 end
   end
+  if counts_later(group, attempt) then attempt = -attempt end
+  batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
+  if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
+  for i = 1, #entries do
+    local entry = entries[i]
+    local header, body = entry[2][2], entry[2][4]
+    batches[at + 1], batches[at + 2], batches[at + 3] = entry[1], header or '', body or ''
+    if width == 4 then
+      header, body, batches[at + 4] = split_fields(entry[2])
+      batches[at + 2], batches[at + 3] = header, body
+    end
+    at, bytes = at + width, bytes + #header + #body
+  end
+  budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
 end
 
 -- Repeats the reply to this nonce, as far as the consumer still holds the messages. Returns whether there was one.
@@ -115,14 +110,18 @@ end
 -- Marks delivered entries as held, and remembers them for a repeated call: by the first and the last one, because
 -- nothing else that the consumer holds is between these. deliveries: how many they had before; nil: none.
 local function hold_entries(group, settings, stream, entries, deliveries)
-  local MANY, LONG = 24, string.rep('-', 65)
+  local MANY = 24
   local hold_ms = math.max(settings.visibility, tonumber(string.sub(ARGV[4], 2)) or 0)
-  local args, prefix, moment = {}, stream .. ' ', string.format('%.0f', now + hold_ms)
-  for i, entry in ipairs(entries) do args[2 * i - 1], args[2 * i] = moment, prefix .. entry[1] end
+  local args, prefix, moment = {}, stream .. ' ', string.format('%d', now + hold_ms)
+  for i = 1, #entries do
+    args[2 * i - 1] = moment
+    args[2 * i] = prefix .. entries[i][1]
+  end
   local held = KEYS[1] .. 'bus:in-flight:' .. group
   if #entries < MANY then
     redis.call('ZADD', held, unpack(args))
   else -- a small set is a list, where each new member is compared with all others: a long member ends that
+    local LONG = string.rep('-', 65)
     redis.call('ZADD', held, moment, LONG, unpack(args))
     redis.call('ZREM', held, LONG)
   end
@@ -144,47 +143,51 @@ end
 
 -- Returns the new entries that have not expired; the others become dead letters.
 local function drop_expired(group, stream, entries)
-  local expired, remaining = {}, {}
-  for _, entry in ipairs(entries) do
-    if #entry[2] > 4 and is_expired(entry[2]) then expired[#expired + 1] = entry end
+  local remaining = nil -- until one has expired
+  for i = 1, #entries do
+    local entry = entries[i]
+    if #entry[2] > 4 and is_expired(entry[2]) then
+      remaining = remaining or { unpack(entries, 1, i - 1) }
+      dead_letter_held(group, stream, entry[1], 0, 'expired', entry[2])
+    elseif remaining then
+      remaining[#remaining + 1] = entry
+    end
   end
-  if #expired == 0 then return entries end
-  expired_left = expired_left - #expired
-  for _, entry in ipairs(entries) do
-    if not is_expired(entry[2]) then remaining[#remaining + 1] = entry end
-  end
-  for _, entry in ipairs(expired) do dead_letter_held(group, stream, entry[1], 0, 'expired', entry[2]) end
-  return remaining
+  return remaining or entries
 end
 
--- Returns the next turn of a session for a group, and skips those that are for others.
+-- Returns the next turn of a session for a group, and skips those that are for others; nil if the budget ends first.
 local function next_turn(group, key)
-  while true do
+  while budget > 0 do
     local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', key, '>')
     local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
     redis.call('XACK', key, group, entry[1])
+    budget = budget - 5 - size_of(entry[2]) / COMMAND_BYTES
   end
 end
 
--- Delivers new messages of a stream; returns how many entries were read.
+-- Delivers new messages of a stream.
 local function read_stream(group, settings, stream, amount)
   local key, unread_key = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:unread-index:' .. group
   local in_session = is_session(stream)
+  budget = budget - 6
   if settings.ordered or in_session then
     amount = 1
     local pending = redis.pcall('XPENDING', key, group)
     if pending.err or pending[1] > 0 then
       redis.call('ZREM', unread_key, stream) -- the stream is listed again when that entry is settled
-      return 0
+      return
     end
   end
   local entries
   if in_session then
     entries = next_turn(group, key)
+    if not entries then return end
   else
-    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
+    if amount > 1 then amount = read_limit(string.sub(stream, 2), amount) end
+    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', string.format('%d', amount), 'STREAMS', key, '>')
     entries = read and not read.err and read[1] and read[1][2] or {}
   end
   if #entries < amount or in_session then
@@ -198,129 +201,46 @@ local function read_stream(group, settings, stream, amount)
     add_batch(group, stream, 1, remaining)
     change_counter(group, 'taken', #remaining)
   end
-  return #entries
 end
 
 -- Delivers new messages of all lanes up to `lane_end`; streams take turns.
 local function read_unread(group, settings, lane_end)
-  local PAGE, TURN = 8, 32
-  while left > 0 and expired_left > 0 do
-    local streams = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', 0,
+  local PAGE, TURN = '8', 32
+  while left > 0 and budget > 0 do
+    local streams = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', '0',
       PAGE)
     if #streams == 0 then return end
     for _, stream in ipairs(streams) do
-      if left > 0 then read_stream(group, settings, stream, #streams > 1 and math.min(left, TURN) or left) end
+      if left <= 0 or budget <= 0 then return end
+      read_stream(group, settings, stream, #streams > 1 and math.min(left, TURN) or left)
     end
   end
 end
 
--- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of this one.
-local function postpone(group, settings, member, holder, note)
-  local DEFERRED_MS, moment = 10000, 0
-  if holder ~= NOBODY then
-    moment = extended_until(holder, settings)
-  elseif note.route ~= '' and string.find(limits, ' ' .. note.route .. ' ', 1, true)
-    and redis.call('ZSCORE', deferred_key(group, note.route), member) then
-    moment = now + DEFERRED_MS
-  end
-  if moment <= now then return false end
-  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, string.format('%.0f', moment), member)
-  return true
-end
-
--- Brings the note of a message up to date before it is delivered again, and the deliveries of its pending entry.
-local function update_note(group, settings, stream, pending_entry, note)
-  local member = stream .. ' ' .. pending_entry[1]
-  if note.route ~= '' then redis.call('ZREM', deferred_key(group, note.route), member) end
-  note.route = ''
-  if is_worker and pending_entry[2] ~= NOBODY then
-    pending_entry[4] = count_crash(note, pending_entry[4], settings.deliveries)
-    redis.call('XCLAIM', stream_key(stream), group, NOBODY, 0, pending_entry[1], 'RETRYCOUNT', pending_entry[4], 'JUSTID')
-  elseif note.state == 'r' then
-    note.state = '-'
-  end
-  write_note(group, member, note)
-end
-
--- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter of it.
-local function redeliver(group, settings, member)
-  local stream, id = string.match(member, '^([^ ]+) (.+)$')
-  local key = stream_key(stream)
-  local pending = redis.pcall('XPENDING', key, group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
-  if not pending_entry then
-    redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
-    return
-  end
-  local note = read_note(group, member)
-  if postpone(group, settings, member, pending_entry[2], note) then return end
-  update_note(group, settings, stream, pending_entry, note)
-  if pending_entry[4] >= settings.deliveries then
-    return dead_letter_held(group, stream, id, pending_entry[4], 'too many deliveries')
-  end
-  local entry = redis.call('XCLAIM', key, group, consumer, 0, id)[1]
-  if not entry or not entry[2] then
-    redis.call('XACK', key, group, id)
-    return release_messages(group, stream, { id }, '0')
-  end
-  if is_expired(entry[2]) then return dead_letter_held(group, stream, id, pending_entry[4], 'expired', entry[2]) end
-  hold_entries(group, settings, stream, { entry }, pending_entry[4])
-  add_batch(group, stream, pending_entry[4] + 1, { entry }, note)
-  change_counter(group, 'again', 1)
-end
-
--- One call looks at so many pages at most, because all of them may become dead letters.
-local function redeliver_due(group, settings)
-  local PAGES_MAX, moment = 8, string.format('%.0f', now)
-  for _ = 1, PAGES_MAX do
-    if left <= 0 then return end
-    local due = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'bus:in-flight:' .. group, '-inf', moment, 'LIMIT', 0, left)
-    for _, member in ipairs(due) do redeliver(group, settings, member) end
-    if #due == 0 then return end
-  end
+local redelivery = nil
+local function get_redelivery()
+  if redelivery then return redelivery end
+--- @include lib/redelivery
+  redelivery = { due = redeliver_due, deferred = read_deferred, release = release_previous, settle = return_message }
+  return redelivery
 end
 
 local function get_event_reader()
+--- @include lib/topic
 --- @include lib/event_messages
   return read_events
 end
 
--- Makes all that a consumer of this name held due at once: it has crashed and joined again. Its streams are
--- found among the messages that are due last; what that misses is due after its visibility time.
-local function release_previous(group)
-  local held, streams = KEYS[1] .. 'bus:in-flight:' .. group, {}
-  redis.call('HSET', KEYS[1] .. 'bus:consumers:' .. group, consumer, string.format('%.0f', now))
-  for _, member in ipairs(redis.call('ZRANGE', held, -2000, -1)) do
-    streams[string.match(member, '^[^ ]+')] = true
-  end
-  for stream in pairs(streams) do
-    local pending = redis.pcall('XPENDING', stream_key(stream), group, '-', '+', 1000, consumer)
-    for _, pending_entry in ipairs(pending.err and {} or pending) do
-      redis.call('ZADD', held, 'XX', '0', stream .. ' ' .. pending_entry[1])
-    end
-  end
-end
-
--- Returns the entries that the group still holds, each once, with their numbers.
-local function still_held(group, stream, ids, numbers)
-  local members, held_ids, held_numbers, pending_entry = {}, {}, {}, {}
-  for i, id in ipairs(ids) do members[i] = stream .. ' ' .. id end
-  local held, number_of = redis.call('ZMSCORE', KEYS[1] .. 'bus:in-flight:' .. group, unpack(members)),
-    parse_numbers(numbers)
-  for i, id in ipairs(ids) do
-    if held[i] and not pending_entry[id] then
-      pending_entry[id] = true
-      held_ids[#held_ids + 1], held_numbers[#held_numbers + 1] = id, number_of[i] or 0
-    end
-  end
-  return held_ids, held_numbers
-end
-
--- Nearly always all entries are still pending, and the reply of XACK says so by their number.
+-- Nearly always all entries are still pending, and the reply of XACK says so by their number. Otherwise those count
+-- that the group still holds, each once.
 local function acknowledge(group, stream, ids, sizes, total)
-  local acked = redis.pcall('XACK', stream_key(stream), group, unpack(ids))
-  if acked ~= #ids then
-    local held, held_sizes = still_held(group, stream, ids, sizes)
+  if redis.pcall('XACK', stream_key(stream), group, unpack(ids)) ~= #ids then
+    local held, held_sizes, seen, size_at = {}, {}, {}, parse_numbers(sizes)
+    for i, id in ipairs(ids) do
+      if not seen[id] and redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. id) then
+        seen[id], held[#held + 1], held_sizes[#held_sizes + 1] = true, id, size_at[i] or 0
+      end
+    end
     if #held == 0 then return end
     ids, sizes, total = held, table.concat(held_sizes, ' '), nil
   end
@@ -328,62 +248,34 @@ local function acknowledge(group, stream, ids, sizes, total)
   change_counter(group, 'handled', #ids)
 end
 
--- Returns a time in the past that sorts as the entries of a stream do, so that returned ones keep their order.
-local function due_in_order(id)
-  local ms, number = string.match(id, '^(%d+)-(%d+)$')
-  return string.format('%.4f', math.min(tonumber(ms), now) - 1 + math.min(tonumber(number), 2047) / 2048)
-end
-
--- Settles an entry that this consumer holds. A consumer that was delivered the same entry again while it still handles
--- it has both: the verdict on the earlier delivery must not affect the later one.
-local function return_message(verdict, group, stream, how, id, attempt)
-  local delay, reason = string.match(how, '^(%d+) (.*)$')
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
-  local settings = get_group_settings(group)
-  if not pending_entry or pending_entry[2] ~= consumer or not settings then return end
-  if pending_entry[4] ~= attempt and not (verdict == 'r' and pending_entry[4] == attempt - 1) then return end
-  local key, member, moment = stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay)
-  if verdict == 's' then return begin_suspect(group, member) end
-  if verdict == 'x' then return drop_held(group, stream, id, reason) end
-  if verdict == 'r' or verdict == 'p' then
-    redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
-    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, delay == '0' and due_in_order(id) or moment, member)
-    if verdict == 'p' then return defer(group, member, reason) end
-    return add_markers(group, 1)
-  end
-  if verdict == 'd' then
-    return dead_letter_held(group, stream, id, pending_entry[4], reason ~= '' and reason or 'rejected')
-  end
-  change_counter(group, 'nacked', 1)
-  if pending_entry[4] >= settings.deliveries then
-    return dead_letter_held(group, stream, id, pending_entry[4], reason ~= '' and reason or 'too many deliveries')
-  end
-  redis.call('XCLAIM', key, group, NOBODY, 0, id, 'JUSTID')
-  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, moment, member)
-end
-
+-- Returns "", or where the next call goes on: at which settlement, and after how many of its entries.
 local function settle_all()
-  local at = 6
+  local at, done = string.match(cursor, '^(%d+) (%d+)$')
+  at, done = tonumber(at or 6), tonumber(done or 0)
   while at <= #ARGV do
     local verdict, group, stream, how, numbers = unpack(ARGV, at, at + 4)
-    local last = at + 5 + tonumber(ARGV[at + 5])
-    local ids = { unpack(ARGV, at + 6, last) }
+    local amount = tonumber(ARGV[at + 5])
+    budget = budget - 15
     if verdict == 'a' then
-      acknowledge(group, stream, ids, numbers, how)
-    else
-      local held, attempts = still_held(group, stream, ids, numbers)
-      for i, id in ipairs(held) do return_message(verdict, group, stream, how, id, attempts[i]) end
+      acknowledge(group, stream, { unpack(ARGV, at + 6, at + 5 + amount) }, numbers, how)
+      done, budget = amount, budget - 0.7 * amount
     end
-    at = last + 1
+    local attempts = done < amount and parse_numbers(numbers)
+    while done < amount and budget > 0 do
+      done, budget = done + 1, budget - 8
+      get_redelivery().settle(verdict, group, stream, how, ARGV[at + 5 + done], attempts[done] or 0)
+    end
+    if done == amount then at, done = at + 6 + amount, 0 end
+    if budget <= 0 then return at .. ' ' .. done end
   end
+  return ''
 end
 
 -- Most groups of a consumer have nothing: two commands find that out.
 local function refresh(group)
   group.stale = false
-  group.head = redis.call('ZRANGE', KEYS[1] .. 'bus:unread-index:' .. group.name, 0, 0)[1]
-  group.due = tonumber(redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group.name, 0, 0, 'WITHSCORES')[2])
+  group.head = redis.call('ZRANGE', KEYS[1] .. 'bus:unread-index:' .. group.name, '0', '0')[1]
+  group.due = tonumber(redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group.name, '0', '0', 'WITHSCORES')[2])
 end
 
 -- Calls a function that delivers messages of a group, within the limit of that group.
@@ -393,7 +285,7 @@ local function receive_from(group, deliver, ...)
   left = most
   deliver(group.name, group.settings, ...)
   local taken = most - left
-  left, group.left, group.stale = before - taken, group.left - taken, true
+  left, group.left, group.stale = budget > 0 and before - taken or 0, group.left - taken, true
 end
 
 -- Returns the listeners of a group that have room and deferred messages; nil without any.
@@ -408,21 +300,9 @@ local function routes_with_messages(group)
   return routes
 end
 
--- Delivers deferred messages of all lanes up to `lane_end`.
-local function read_deferred(group, settings, lane_end, routes)
-  for _, route in ipairs(routes) do
-    local key, most = deferred_key(group, route.name), math.min(left, route.left)
-    for _, member in ipairs(most > 0 and redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most) or {}) do
-      redis.call('ZREM', key, member)
-      route.left = route.left - 1
-      if read_note(group, member).route == route.name then redeliver(group, settings, member) end
-    end
-  end
-end
-
 -- Delivers the messages of a lane; deferred ones are older than the unread.
 local function receive_lane(group, lane, lane_end)
-  if group.routes then receive_from(group, read_deferred, lane_end, group.routes) end
+  if group.routes then receive_from(group, get_redelivery().deferred, lane_end, group.routes) end
   if group.stale then refresh(group) end
   if group.head and LANE_RANK[lane] >= (LANE_RANK[string.sub(group.head, 1, 1)] or 0) then
     receive_from(group, read_unread, lane_end)
@@ -436,13 +316,13 @@ local function receive_all(all_groups)
     if group.head or group.due or group.settings.wants_events then groups[#groups + 1] = group end
   end
   if #groups == 0 then return end
-  local CRITICAL_END, NORMAL_END = string.format('(%.0f', LANE_RANK.n), string.format('(%.0f', LANE_RANK.l)
+  local CRITICAL_END, NORMAL_END = string.format('(%d', LANE_RANK.n), string.format('(%d', LANE_RANK.l)
   for _, group in ipairs(groups) do
     group.routes = left > 0 and group.due and routes_with_messages(group)
     receive_lane(group, 'c', CRITICAL_END)
   end
   for _, group in ipairs(groups) do
-    if group.due and group.due <= now then receive_from(group, redeliver_due) end
+    if group.due and group.due <= now then receive_from(group, get_redelivery().due) end
   end
   for _, group in ipairs(groups) do
     receive_lane(group, 'n', NORMAL_END)
@@ -453,7 +333,7 @@ end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
 local function plan_next(groups)
-  local more, due = expired_left > 0 and 0 or 1, nil
+  local more, due = budget > 0 and 0 or 1, nil
   for _, group in ipairs(groups) do
     if group.stale ~= false then refresh(group) end
     if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end
@@ -482,11 +362,16 @@ for name in string.gmatch(group_names, '[^ ]+') do
 end
 local repeated = repeat_reply()
 if not repeated then
-  settle_all()
-  local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', now), consumer)
+  cursor = settle_all()
+  if cursor ~= '' then
+    write_channels()
+    write_counters()
+    return { cursor }
+  end
+  local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%d', now), consumer)
   if new == 1 or joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
-    for _, group in ipairs(groups) do release_previous(group.name) end
+    for _, group in ipairs(groups) do get_redelivery().release(group.name) end
   end
   if prefetches and left == 0 and groups[1] then -- a heartbeat, or the consumer leaves and wakes those who wait
     redis.call('HSETNX', KEYS[1] .. 'bus:consumers:' .. groups[1].name, consumer, string.format('%.0f', now))
@@ -501,4 +386,4 @@ if not repeated then
   write_counters()
 end
 local due, more = plan_next(groups)
-return { batches, due, repeated and is_worker and 1 or more, missing }
+return { '', batches, due, repeated and is_worker and 1 or more, missing }

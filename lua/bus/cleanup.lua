@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  cursor    "" to begin, "c0" to begin with the channels, then what the last call returned
-ARGV[3]  limit     how many groups, channels and entries to look at, 1 to 500
+ARGV[3]  limit     how many entries to drop at most, 1 to 500
 
 Returns  {cursor, dropped, entries, consumers, forgotten}
          cursor     for the next call; "" when the end was reached
@@ -25,7 +25,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/epoch
 --- @include lib/event
 --- @include lib/leader_event
---- @include lib/topic
+--- @include lib/pages
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/match_groups
@@ -38,16 +38,14 @@ local limit = tonumber(ARGV[3])
 local work = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped, removed_consumers, deleted_channels = {}, 0, 0
-local alive = {}
+local last_calls = {}
+local phase, checked, from = string.match(ARGV[2], '^(%l?)(%d*) ?(.*)$')
+checked = tonumber(checked) or 0
 
 local function is_alive(consumer)
-  local known = alive[consumer]
-  if known == nil then
-    local pending_entry = tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
-    known = now - pending_entry <= CONSUMER_MS
-    alive[consumer] = known
-  end
-  return known
+  last_calls[consumer] = last_calls[consumer]
+    or tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0)
+  return now - last_calls[consumer] <= CONSUMER_MS
 end
 
 -- Whether a group has a live consumer; removes the names of dead ones.
@@ -55,19 +53,19 @@ local function has_consumer(group)
   local key, has_live = KEYS[1] .. 'bus:consumers:' .. group, false
   for _, consumer in ipairs(redis.call('HKEYS', key)) do
     if is_alive(consumer) then has_live = true else redis.call('HDEL', key, consumer) end
+    budget = budget - 1
   end
   return has_live
 end
 
-local function has_messages(group)
-  return redis.call('EXISTS', KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group) > 0
-end
-
-local function check_group(group, settings)
+local function check_group(group, text)
+  local settings = parse_group_settings(text)
   if not settings then return end
+  budget = budget - 6
   local figures_key = KEYS[1] .. 'bus:g:' .. group
   local pending_entry = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
-  if not pending_entry or has_consumer(group) or not (settings.ephemeral or has_messages(group)) then
+  local has_messages = redis.call('EXISTS', KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group) > 0
+  if not pending_entry or has_consumer(group) or not (settings.ephemeral or has_messages) then
     redis.call('HSET', figures_key, 'seen', string.format('%.0f', now))
   elseif settings.ephemeral then
     if now - pending_entry > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
@@ -76,18 +74,13 @@ local function check_group(group, settings)
   end
 end
 
-local function clean_up_groups(cursor)
-  local page = redis.call('HSCAN', KEYS[1] .. 'bus:groups', cursor, 'COUNT', limit)
-  for i = 1, #page[2], 2 do check_group(page[2][i], parse_group_settings(page[2][i + 1])) end
-  return page[1] == '0' and 'c0' or 'g' .. page[1]
-end
-
 local function redeliver_now(group, stream, consumer)
   local pending = redis.call('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group, '-', '+', 100, consumer)
   for _, pending_entry in ipairs(pending) do
     redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', '0', stream .. ' ' .. pending_entry[1])
   end
   add_markers(group, 1)
+  budget = budget - #pending
 end
 
 local function remove_dead_consumers(group, stream)
@@ -95,6 +88,7 @@ local function remove_dead_consumers(group, stream)
   local consumers = redis.pcall('XINFO', 'CONSUMERS', key, group)
   for _, fields in ipairs(consumers.err and {} or consumers) do
     local name, pending
+    budget = budget - 2
     for i = 1, #fields, 2 do
       if fields[i] == 'name' then name = fields[i + 1] elseif fields[i] == 'pending' then pending = fields[i + 1] end
     end
@@ -112,7 +106,10 @@ end
 local function delete_channel(channel, groups)
   for lane in string.gmatch('cnl', '.') do
     redis.call('UNLINK', KEYS[1] .. 'bus:s:' .. lane .. channel.name, KEYS[1] .. 'bus:space:' .. lane .. channel.name)
-    for group in pairs(groups) do redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name) end
+  end
+  for group in pairs(groups) do
+    redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, 'c' .. channel.name, 'n' .. channel.name, 'l' .. channel.name)
+    budget = budget - 1
   end
   redis.call('UNLINK', KEYS[1] .. 'bus:ch:' .. channel.name, KEYS[1] .. 'bus:channel-groups:' .. channel.name,
     KEYS[1] .. 'bus:pending-acks:' .. channel.name)
@@ -121,34 +118,30 @@ local function delete_channel(channel, groups)
   deleted_channels = deleted_channels + 1
 end
 
--- Returns false when there is more to do for this channel.
+-- Returns false when there is more to do for this channel; then `checked` says how many of its groups are done.
 local function clean_up_channel(name, used_ms)
   local channel, staying = load_channel(name), 0
   local groups = update_channel_groups(channel, version)
   for group, status in pairs(groups) do
+    if status == '+' then staying = staying + 1 end
     if status == '-' then
       if not detach_group(channel, group, work) then return false end
-    else
-      staying = staying + 1
+    elseif staying > checked then
+      if budget <= 0 then return false end
       for lane in string.gmatch(channel.lanes, '.') do
         remove_dead_consumers(group, lane .. name)
         if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then mark_unread(group, lane .. name, 1) end
       end
+      checked, budget = staying, budget - 1 - 4 * #channel.lanes
     end
   end
+  if budget <= 0 then return false end
+  checked, budget = 0, budget - 10 - staying
   local session = string.sub(name, 1, 1) == '~'
   local empty = count_entries(channel) == 0
   if empty and channel.b > 0 then channel.b, channel.freed = 0, true end
-  if not session and (staying == 0 or empty and now - used_ms > FORGET_MS) then delete_channel(channel, groups) end
+  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then delete_channel(channel, groups) end
   return true
-end
-
-local function clean_up_channels(at)
-  local page = redis.call('ZSCAN', KEYS[1] .. 'bus:channels', at, 'COUNT', limit)
-  for i = 1, #page[2], 2 do
-    if not clean_up_channel(page[2][i], tonumber(page[2][i + 1])) then return 'c' .. at end
-  end
-  return page[1] == '0' and 'e' or 'c' .. page[1]
 end
 
 -- A scan of all channels that begins after a group was removed finds all of its messages.
@@ -163,6 +156,8 @@ local function finish_removals(removed_groups)
   for i = 1, #removed_groups, 2 do
     local group, why = removed_groups[i], string.match(removed_groups[i + 1], '^(%S+) walked$')
     if why then
+      if budget <= 0 then return 'e' end
+      budget = budget - 10
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'bus-group-dropped', group, why .. ' ' .. count)
       if why == 'abandoned' then redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event bus-group-abandoned', 1) end
@@ -174,17 +169,19 @@ local function finish_removals(removed_groups)
     end
   end
   redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'bus:consumer-heartbeats', '-inf', string.format('%.0f', now - FORGET_MS))
+  return ''
 end
 
-local phase, at = string.match(ARGV[2], '^(%l)(%d*)$')
-local cursor
-local removed_groups = redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')
-if ARGV[2] == 'c0' then mark_walked(removed_groups) end
-if phase == 'c' then cursor = clean_up_channels(at) else cursor = clean_up_groups(at or '0') end
+local cursor = 'e' -- the phases: g groups, c channels, e the end
+if ARGV[2] == 'c0' then mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
+if phase == 'c' then
+  from = scan_each('ZSCAN', KEYS[1] .. 'bus:channels', from, clean_up_channel)
+  if from ~= '' then cursor = 'c' .. checked .. ' ' .. from end
+elseif phase ~= 'e' then
+  from = scan_each('HSCAN', KEYS[1] .. 'bus:groups', from, check_group)
+  cursor = from == '' and 'c0' or 'g ' .. from
+end
 write_channels()
 write_counters()
-if cursor == 'e' then
-  finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups'))
-  cursor = ''
-end
+if cursor == 'e' then cursor = finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
 return { cursor, dropped, limit - work.left, removed_consumers, deleted_channels }

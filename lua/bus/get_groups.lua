@@ -4,20 +4,21 @@ bus/get_groups: returns consumer groups with their settings, counters and consum
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     one group; "" for all
-ARGV[2]  cursor    "0" to begin, then what the last call returned
-ARGV[3]  limit     about how many, 1 to 500
+ARGV[2]  cursor    "0" to begin, then what the last call returned; "0" again at the end
 
 Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms, ...}}, ...}}
          settings  see lib/group
          streams   how many have something unread
          held      messages that its consumers hold, or that were returned and wait
 ]]
+--- @include lib/pages
 local function describe(group, settings)
   local consumers = {}
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     consumers[#consumers + 1] = consumer
     consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or '0'
   end
+  budget = budget - 8 - #consumers / 2
   return { group, settings, redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
     redis.call('ZCARD', KEYS[1] .. 'bus:in-flight:' .. group), redis.call('HGETALL', KEYS[1] .. 'bus:g:' .. group),
       consumers }
@@ -29,6 +30,7 @@ if ARGV[1] ~= '' then
   if settings then found[1] = describe(ARGV[1], settings) end
   return { '0', found }
 end
-local page = redis.call('HSCAN', KEYS[1] .. 'bus:groups', ARGV[2], 'COUNT', ARGV[3])
-for i = 1, #page[2], 2 do found[#found + 1] = describe(page[2][i], page[2][i + 1]) end
-return { page[1], found }
+local cursor = scan_each('HSCAN', KEYS[1] .. 'bus:groups', ARGV[2], function(group, settings)
+  found[#found + 1] = describe(group, settings)
+end)
+return { cursor == '' and '0' or cursor, found }

@@ -11,8 +11,10 @@ ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
          lane      c critical, n normal, l low
          amount    how many follow, each: expires_ms (from now; 0 = never), header, body
+last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
-Returns  "<receivers> <taken> ..." for each batch: how many groups get it (0: none, and it was not stored; -1: there is
+Returns  {cursor, {text}}. The cursor is "" after the last batch. The text has "<receivers> <taken> ..." for each batch
+         that this call has completed: how many groups get it (0: none, and it was not stored; -1: there is
          no such agent) and how many of its messages were taken, from the first on
 
 A channel takes low messages up to 80 % of its capacity in entries and bytes, normal ones up to 100 %, critical ones up
@@ -24,37 +26,33 @@ Groups that are gone keep no channel full: see lib/drop_inactive_groups.
 ]]
 --- @include lib/layout
 --- @include lib/clock
---- @include lib/topic
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/match_groups
 --- @include lib/delivery_log
 --- @include lib/dead_letter_message
+local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and '300000' or '60000'
+-- the batch at which this call begins, how many of its messages were taken before, and the streams that were full
+local at, done, were_full = string.match(table.remove(ARGV), '^(%d*) ?(%d*)(.*)$')
+at, done = tonumber(at) or 3, tonumber(done) or 0
+local nonce = at + done == 3 and ARGV[1] or at .. ':' .. done .. ':' .. ARGV[1]
+local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
+local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. nonce)
+local save_nonce = nil
+if owner then
 --- @include lib/publish_deduplication
-local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and 300000 or 60000
-local message_id, owner = string.match(ARGV[1], '^!(%w+):%S+ (%S+)$')
-local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])
-  or owner and redis.call('HGET', nonces_key(owner), 'm:' .. message_id)
-if previous then return previous end
+  previous, save_nonce = previous or redis.call('HGET', nonces_key(owner), 'm:' .. message_id), save_handler_nonce
+end
+if previous then return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } } end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local mode, full, evict = ARGV[2], {}, nil
-local used_channels, moment = {}, string.format('%.0f', now) -- channels, and when
-
-local function get_eviction()
---- @include lib/evict_messages
-  return evict_low
-end
-
-local drop_inactive = nil
-local function get_drop_inactive()
---- @include lib/drop_inactive_groups
-  return drop_inactive_groups
-end
+local mode, full, paused, WHOLE_BUDGET = ARGV[2], {}, false, budget
+local used_channels, moment = {}, string.format('%d', now) -- channels, and when
+for stream in string.gmatch(were_full, '[^ ]+') do full[stream] = true end
 
 -- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
 local function load_groups(channel)
   if channel.group_states then return end
-  channel.group_states, channel.active_groups, channel.group_count = update_channel_groups(channel, version), 0, 0
+  channel.group_states, channel.group_count = update_channel_groups(channel, version), 0
   local names = {}
   for group, status in pairs(channel.group_states) do
     channel.group_count = channel.group_count + 1
@@ -73,8 +71,10 @@ end
 
 local function make_room(channel, lane, size)
   if mode ~= 'shed' or lane == 'l' then return false end
-  evict = evict or get_eviction()
-  return evict(channel, lane, size, has_room)
+--- @include lib/evict_messages
+  local found = evict_low(channel, lane, size, has_room)
+  paused = found == nil
+  return found
 end
 
 -- Adds messages from `at` on until one finds no room; returns their ids.
@@ -90,9 +90,11 @@ local function append(channel, lane, at, amount)
     if expires == '0' then
       added[i] = call('XADD', key, '*', 'h', header, 'b', body)
     else
-      added[i] = call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%.0f', now + expires))
+      added[i] = call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%d', now + expires))
     end
     channel.entries, channel.b = channel.entries + 1, channel.b + size
+    if size > channel.largest then channel.largest = size end
+    if expires ~= '0' then channel.largest = math.max(channel.largest, 16384) end -- each may become a dead letter
     at = at + 3
   end
   return added
@@ -106,7 +108,7 @@ local function publish_batch(name, lane, at, amount)
   if full[stream] then return channel.active_groups, 0 end
   create_lane(channel, lane, channel.group_states)
   local added = append(channel, lane, at, amount)
-  if #added < amount then
+  if #added < amount and not paused then
     full[stream] = true
     if mode == 'wait' or mode == 'loop' then redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment) end
   end
@@ -119,27 +121,47 @@ local function publish_batch(name, lane, at, amount)
     for group in pairs(channel.group_states) do mark_unread(group, stream, #added) end
     used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
   end
-  if #added == amount then return channel.active_groups, amount end
-  drop_inactive = drop_inactive or get_drop_inactive()
-  if not drop_inactive(channel) then return channel.active_groups, #added end
-  channel.group_states, full[stream] = nil, nil
+  if #added == amount or paused then return channel.active_groups, #added end
+--- @include lib/drop_inactive_groups
+  if not drop_inactive_groups(channel) then return channel.active_groups, #added end
+  channel.group_states, full[stream], paused = nil, nil, budget <= 0
+  if paused then return channel.active_groups, #added end
   local receivers, taken = publish_batch(name, lane, at + 3 * #added, amount - #added)
   return receivers, #added + taken
 end
 
-local reply, at = {}, 3
-while at <= #ARGV do
-  local amount = tonumber(ARGV[at + 2])
-  local receivers, taken = publish_batch(ARGV[at], ARGV[at + 1], at + 3, amount)
-  reply[#reply + 1] = receivers .. ' ' .. taken
-  at = at + 3 + 3 * amount
+-- Returns what a batch costs, or nil if it must wait for the next call. Each step costs something for each group, so
+-- adding the groups to a new channel, creating its stream and publishing may take a call each.
+local function prepare(name, lane, amount)
+  local channel = load_channel(name)
+  load_groups(channel)
+  if channel.active_groups == 0 then return 8 end
+  local cost = 25 + 1.5 * amount + 2 * channel.group_count
+  if budget == WHOLE_BUDGET or budget >= cost then create_lane(channel, lane, channel.group_states) end
+  if budget == WHOLE_BUDGET or budget >= cost then return cost end
+  redis.call('ZADD', KEYS[1] .. 'bus:channels', 'NX', moment, name) -- for bus/cleanup, if no call follows
 end
+
+local reply = {}
+while at <= #ARGV and budget > 0 do
+  local amount = tonumber(ARGV[at + 2])
+  local cost = prepare(ARGV[at], ARGV[at + 1], amount - done)
+  if not cost then break end
+  local receivers, taken = publish_batch(ARGV[at], ARGV[at + 1], at + 3 + 3 * done, amount - done)
+  done, budget = done + taken, budget - cost
+  if paused then break end
+  reply[#reply + 1] = string.format('%d %d', receivers, done)
+  at, done = at + 3 + 3 * amount, 0
+end
+local cursor = at <= #ARGV and at .. ' ' .. done or ''
+for stream in pairs(cursor ~= '' and full or {}) do cursor = cursor .. ' ' .. stream end
 if #used_channels > 0 then redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(used_channels)) end
 write_channels()
 write_counters()
 reply = table.concat(reply, ' ')
+local stored = cursor == '' and reply or reply .. '\n' .. cursor
 -- a call that did nothing may be repeated: there may be room by then, or a group
-if #used_channels > 0 and not (owner and save_handler_nonce(owner, message_id, reply)) then
-  redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1], reply, 'PX', REMEMBERED_MS)
+if #used_channels > 0 and not (owner and save_nonce(owner, message_id, stored)) then
+  redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, stored, 'PX', REMEMBERED_MS)
 end
-return reply
+return { cursor, { reply } }

@@ -5,21 +5,22 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[2...]         ids, up to 500
+last     cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  how many were requeued; the others do not exist, or their group does not
+Returns  {cursor, {how many were requeued}}; the others do not exist, or their group does not
 
 The letter of one group goes to the channel !<group>, so that no other group gets it again. Capacities do not apply
 here.
 ]]
 --- @include lib/clock
---- @include lib/topic
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/match_groups
 --- @include lib/delivery_log
-local REMEMBERED_MS = 60000
-local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])
-if previous then return tonumber(previous) end
+local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or 2
+local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARGV[1]
+local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
+if previous then return { next_at, { tonumber(previous) } } end
 local version, requeued = redis.call('GET', KEYS[1] .. 'bus:version') or '0', 0
 
 local function requeue(id)
@@ -27,6 +28,7 @@ local function requeue(id)
   if not entry then return end
   local letter = {}
   for i = 1, #entry[2], 2 do letter[entry[2][i]] = entry[2][i + 1] end
+  budget = budget - 20 - 2 * size_of(entry[2]) / COMMAND_BYTES
   local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
@@ -39,13 +41,19 @@ local function requeue(id)
   log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { letter.h })
   for group in pairs(group_states) do mark_unread(group, stream, 1) end
   channel.published, channel.filled = channel.published + 1, true
-  channel.b = channel.b + #letter.h + #letter.b + ENTRY_BYTES
+  local size = #letter.h + #letter.b + ENTRY_BYTES
+  channel.b, channel.largest = channel.b + size, math.max(channel.largest, size)
+  budget = budget - 3 * #groups
   redis.call('ZADD', KEYS[1] .. 'bus:channels', string.format('%.0f', now), name)
   redis.call('XDEL', KEYS[1] .. 'bus:dead', id)
   requeued = requeued + 1
 end
 
-for i = 2, #ARGV do requeue(ARGV[i]) end
+while at <= #ARGV and budget > 0 do
+  requeue(ARGV[at])
+  at, budget = at + 1, budget - 1
+end
 write_channels()
-redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1], requeued, 'PX', REMEMBERED_MS)
-return requeued
+next_at = at <= #ARGV and tostring(at) or ''
+redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS)
+return { next_at, { requeued } }

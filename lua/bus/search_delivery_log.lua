@@ -10,7 +10,7 @@ Returns  {cursor, line, ...}
          cursor  "" when the publication was found, or the log is at its end
          line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
 ]]
-local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. ARGV[1] .. '\t', { '' }
+local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARGV[1], 1, 20), { '' }
 
 -- Adds the lines of a page to the reply. Returns whether the publication is among them.
 local function search(page)
@@ -20,9 +20,11 @@ local function search(page)
     at = string.find(page, wanted, at + 1, true)
   end
   for i = #places, 1, -1 do
-    local entry, rest = string.match(page, '^(%d+%-%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
-    if entry then
-      reply[#reply + 1] = entry .. ' ' .. rest
+    local ends, ms, number, rest = string.match(page, '^(%w+)\t(%d+)%-(%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
+    local nth = #(ends or '') / 2
+    while nth > 0 and string.sub(ends, 2 * nth - 1, 2 * nth) ~= string.sub(ARGV[1], 21) do nth = nth - 1 end
+    if nth > 0 then
+      reply[#reply + 1] = string.format('%s-%d %s', ms, number + nth - 1, rest)
       if string.match(rest, '^published ') then return true end
     end
   end

@@ -11,10 +11,11 @@ Returns  1
 ]]
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'bus:capacities')
+--- @include lib/pattern_index
 if ARGV[2] == '0' then
   redis.call('HDEL', KEYS[1] .. 'bus:capacities', ARGV[1])
 else
   redis.call('HSET', KEYS[1] .. 'bus:capacities', ARGV[1], ARGV[2] .. ' ' .. ARGV[3])
 end
-redis.call('INCR', KEYS[1] .. 'bus:version')
+change_patterns('#', ARGV[1], ARGV[2] == '0' and '' or ARGV[1])
 return 1

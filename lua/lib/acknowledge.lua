@@ -29,7 +29,7 @@ end
 -- The group is done with entries that it held and has acknowledged; sizes, total: see remove_acknowledged.
 local function release_messages(group, stream, ids, sizes, total)
   local members, prefix = {}, stream .. ' '
-  for i, id in ipairs(ids) do members[i] = prefix .. id end
+  for i = 1, #ids do members[i] = prefix .. ids[i] end
   redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, unpack(members))
   local notes = KEYS[1] .. 'bus:delivery-notes:' .. group
   if redis.call('EXISTS', notes) == 1 then redis.call('HDEL', notes, unpack(members)) end
@@ -54,6 +54,7 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
     end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
+  budget = budget - 10
   release_messages(group, stream, { id }, entry and tostring(size_of(entry)) or '0')
 end
 

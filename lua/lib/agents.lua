@@ -17,6 +17,7 @@ Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-work
 external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside workers, HASH offline-agents since when agents are
 offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is replaced.
 ]]
+--- @include lib/work_budget
 local AGENTS_MAX = 10000
 local new_revision = nil
 
@@ -73,10 +74,10 @@ local function has_room_for(names)
   return new == 0 or redis.call('HLEN', KEYS[1] .. 'agents') + new <= AGENTS_MAX
 end
 
--- Returns the second words of the pairs that begin with `first`.
-local function paired_with(key, first)
+-- Returns the second words of the pairs that begin with `first`; all of them without a limit.
+local function paired_with(key, first, limit)
   local from, to, seconds = '[' .. first .. ' ', '(' .. first .. '!', {}
-  for _, pair in ipairs(redis.call('ZRANGEBYLEX', key, from, to)) do
+  for _, pair in ipairs(redis.call('ZRANGEBYLEX', key, from, to, 'LIMIT', 0, limit or -1)) do
     seconds[#seconds + 1] = string.sub(pair, #first + 2)
   end
   return seconds
@@ -93,7 +94,7 @@ local function is_alive(worker) return redis.call('EXISTS', KEYS[1] .. 'worker:'
 local function count_hosts(name)
   local alive = 0
   for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do
-    if is_alive(worker) then alive = alive + 1 end
+    alive, budget = alive + (is_alive(worker) and 1 or 0), budget - 1
   end
   return alive
 end
@@ -103,7 +104,10 @@ local function is_external(name)
   return text and tonumber(string.match(text, '^%d+') or 0) > now
 end
 
-local function is_online(name) return is_external(name) or count_hosts(name) > 0 end
+local function is_online(name)
+  local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1] -- mostly that one is alive
+  return first and is_alive(first) or is_external(name) or first and count_hosts(name) > 0
+end
 
 local function end_stand_in(name, why)
   local text = redis.call('HGET', KEYS[1] .. 'stand-ins', name)

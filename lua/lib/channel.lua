@@ -7,6 +7,7 @@ HASH bus:ch:<channel>
   v      the version of the subscriptions that bus:channel-groups:<channel> is up to date with, see lib/match_groups
   lanes  those that have a stream
   b      bytes of all messages here: their fields, and a hundred for each entry
+  largest     no message here has more bytes
   max, bytes  the capacity, see bus/set_channel_capacity
   in, out     messages published and removed since the channel was created
   wc, wn, wl  when a publisher of a lane last found the channel full, in milliseconds
@@ -17,6 +18,7 @@ HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not ackno
 
 Records are read once in a call and written at its end by write_channels.
 ]]
+--- @include lib/work_budget
 local ENTRY_BYTES = 100
 local channels = {}
 
@@ -24,12 +26,11 @@ local function load_channel(name)
   local channel = channels[name]
   if channel then return channel end
   local read = redis.call('HMGET', KEYS[1] .. 'bus:ch:' .. name,
-    'v', 'lanes', 'b', 'max', 'bytes', 'in', 'out', 'wc', 'wn', 'wl')
+    'v', 'lanes', 'b', 'max', 'bytes', 'in', 'out', 'wc', 'wn', 'wl', 'largest')
+  for i = 3, 11 do read[i] = read[i] and tonumber(read[i]) or 0 end
   channel = {
-    name = name, v = read[1], lanes = read[2] or '', b = tonumber(read[3] or 0) or 0,
-    max = tonumber(read[4] or 0) or 0, bytes = tonumber(read[5] or 0) or 0,
-    published = tonumber(read[6] or 0) or 0, removed = tonumber(read[7] or 0) or 0,
-    c = tonumber(read[8] or 0) or 0, n = tonumber(read[9] or 0) or 0, l = tonumber(read[10] or 0) or 0,
+    name = name, v = read[1], lanes = read[2] or '', b = read[3], max = read[4], bytes = read[5], published = read[6],
+    removed = read[7], c = read[8], n = read[9], l = read[10], largest = read[11],
   }
   channels[name] = channel
   return channel
@@ -41,6 +42,12 @@ local function count_entries(channel)
     total = total + redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. channel.name)
   end
   return total
+end
+
+-- Returns how many entries of a channel to read at once, so that their bytes fit into the budget.
+local function read_limit(name, wanted)
+  local largest = tonumber(redis.call('HGET', KEYS[1] .. 'bus:ch:' .. name, 'largest') or 0) or 0
+  return math.max(1, math.min(wanted, 128, math.floor(budget * COMMAND_BYTES / (largest + 1))))
 end
 
 -- Returns how much of its capacity a channel offers a lane: low ones get less, critical ones some more.
@@ -87,7 +94,7 @@ local function remove_acknowledged(group, stream, ids, sizes, total)
     for i, stored in ipairs(redis.call('HMGET', pending_key, unpack(fields))) do
       local remaining = (tonumber(stored or 1) or 1) - 1
       if remaining > 0 then
-        updates[#updates + 1], updates[#updates + 2] = fields[i], remaining
+        updates[#updates + 1], updates[#updates + 2] = fields[i], string.format('%d', remaining)
       else
         unneeded[#unneeded + 1] = ids[i]
         bytes = bytes + numbers[i] + ENTRY_BYTES
@@ -109,8 +116,8 @@ end
 -- New entries are kept until each of several groups has acknowledged them.
 local function set_pending_acks(channel, lane, ids, groups)
   if groups < 2 then return end
-  local fields = {}
-  for i, id in ipairs(ids) do fields[2 * i - 1], fields[2 * i] = lane .. id, groups end
+  local fields, amount = {}, string.format('%d', groups)
+  for i, id in ipairs(ids) do fields[2 * i - 1], fields[2 * i] = lane .. id, amount end
   redis.call('HSET', KEYS[1] .. 'bus:pending-acks:' .. channel.name, unpack(fields))
 end
 
@@ -120,6 +127,7 @@ end
 local function wake_publishers(channel)
   local WANTED_MS, TOKENS_MAX = 2500, 64
   local entries = nil
+  if now - math.max(channel.c, channel.n, channel.l) > WANTED_MS then return end
   for lane in string.gmatch('cnl', '.') do
     if now - channel[lane] <= WANTED_MS then
       entries = entries or count_entries(channel)
@@ -137,7 +145,9 @@ end
 local function write_channels()
   for name, channel in pairs(channels) do
     if channel.freed or channel.filled then
-      redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'b', channel.b, 'in', channel.published, 'out', channel.removed)
+      redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'b', string.format('%d', channel.b),
+        'in', string.format('%d', channel.published), 'out', string.format('%d', channel.removed),
+        'largest', string.format('%d', math.min(channel.largest, channel.b)))
       if channel.freed then wake_publishers(channel) end
     end
   end

@@ -6,7 +6,7 @@ it; c the channel, l the lane, r the reason, n how often it was delivered, h and
 t the traceback: what follows the character 31 in the reason that is given.
 ]]
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
-  local DEAD_MAX = 10000
+  local DEAD_MAX = '10000'
   local header, body, original = '', '', channel
   for i = 1, #fields, 2 do
     if fields[i] == 'h' then header = fields[i + 1]
@@ -17,5 +17,6 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
   redis.call('XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*', 'g', group, 'c', original, 'l', lane,
     'r', reason, 'n', attempts, 'h', header, 'b', body, 't', traceback)
+  budget = budget - 4 - (#header + #body + #traceback) / COMMAND_BYTES
   if group ~= '' then change_counter(group, 'dead', 1) end
 end

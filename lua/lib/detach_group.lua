@@ -22,9 +22,9 @@ end
 -- Drops what a removed group holds of a stream, and then what it has not read. Returns whether that was all.
 local function drop_from_stream(group, stream, work)
   local key, held = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:in-flight:' .. group
-  while work.left > 0 do
-    local ids, sizes, entries = {}, {}, {}
-    for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', math.min(100, work.left))) do
+  while work.left > 0 and budget > 0 do
+    local ids, sizes, entries, amount = {}, {}, {}, read_limit(string.sub(stream, 2), math.min(50, work.left))
+    for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', amount)) do
       local entry = redis.call('XRANGE', key, pending_entry[1], pending_entry[1])[1]
       ids[#ids + 1], sizes[#sizes + 1] = pending_entry[1], entry and size_of(entry[2]) or 0
       entries[#ids] = entry and entry[2] or {}
@@ -34,8 +34,7 @@ local function drop_from_stream(group, stream, work)
     if #ids > 0 then
       redis.call('XACK', key, group, unpack(ids))
     else
-      local read = redis.call('XREADGROUP', 'GROUP', group, '-', 'COUNT', math.min(100, work.left), 'NOACK', 'STREAMS',
-        key, '>')
+      local read = redis.call('XREADGROUP', 'GROUP', group, '-', 'COUNT', amount, 'NOACK', 'STREAMS', key, '>')
       for _, entry in ipairs(read and read[1] and read[1][2] or {}) do
         ids[#ids + 1], sizes[#sizes + 1] = entry[1], size_of(entry[2])
         entries[#ids] = entry[2]
@@ -44,7 +43,8 @@ local function drop_from_stream(group, stream, work)
     if #ids == 0 then return true end
     remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
     record_dropped(group, stream, ids, entries)
-    work.left = work.left - #ids
+    work.left, budget = work.left - #ids, budget - 15
+    for _, size in ipairs(sizes) do budget = budget - 2 - size / COMMAND_BYTES end
     if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
       change_counter(group, 'dropped', #ids)
     end
@@ -62,5 +62,6 @@ local function detach_group(channel, group, work)
     redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
   end
   redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
+  budget = budget - 10
   return true
 end

@@ -43,11 +43,10 @@ end
 
 local function read_events(group, settings)
   report_gap(group)
-  local key, PAGE, READ_COST, budget = KEYS[1] .. 'events', 100, 4, 1000
+  local key, PAGE, READ_COST = KEYS[1] .. 'events', 50, 4
   while left > 0 do
     if budget <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
     local amount = math.min(left, PAGE)
-    budget = budget - amount - READ_COST
     local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
     if read and read.err then -- somebody deleted the stream: begin again with the next event
       redis.pcall('XGROUP', 'CREATE', key, group, '$', 'MKSTREAM')
@@ -55,6 +54,7 @@ local function read_events(group, settings)
     end
     local entries = read and read[1] and read[1][2] or {}
     local others = {}
+    budget = budget - READ_COST - 2 * #entries
     for _, entry in ipairs(entries) do
       local topic = topic_of(entry[2][2] or '')
       if topic and wants_topic(settings, topic) then

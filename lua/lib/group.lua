@@ -10,8 +10,9 @@ ZSET bus:in-flight:<group>: `<stream> <entry>` -> when it is delivered again, in
 ZSET bus:marker:<group>: its idle consumers block on this; a marker wakes one
 HASH bus:g:<group>: counters: taken, handled, again (redelivered), nacked, dead, dropped
 ]]
+--- @include lib/work_budget
 local LANE_RANK = { c = 0, n = 2251799813685248, l = 4503599627370496 }
-local settings_cache, counter_changes = {}, {}
+local settings_cache, counter_changes, ranks = {}, {}, {}
 
 local function parse_group_settings(text)
   local visibility, deliveries, ordered, ephemeral, abandon, wants_events, patterns =
@@ -23,23 +24,22 @@ end
 
 -- Returns the settings of a group; nil when there is no such group, or somebody else's data.
 local function get_group_settings(group)
-  local settings = settings_cache[group]
-  if settings == nil then
-    local text = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
-    settings = text and parse_group_settings(text) or false
-    settings_cache[group] = settings
+  if settings_cache[group] == nil then
+    settings_cache[group] = parse_group_settings(redis.call('HGET', KEYS[1] .. 'bus:groups', group) or '') or false
   end
-  return settings or nil
+  return settings_cache[group] or nil
 end
 
 local function unread_rank(stream)
-  return string.format('%.0f', LANE_RANK[string.sub(stream, 1, 1)] + now_us)
+  ranks[stream] = ranks[stream] or string.format('%d', LANE_RANK[string.sub(stream, 1, 1)] + now_us)
+  return ranks[stream]
 end
 
 local function add_markers(group, amount)
-  local MARKERS_MAX, markers = 8, {}
-  for i = 1, math.min(amount, MARKERS_MAX) do markers[2 * i - 1], markers[2 * i] = '0', i end
-  redis.call('ZADD', KEYS[1] .. 'bus:marker:' .. group, unpack(markers))
+  local key = KEYS[1] .. 'bus:marker:' .. group
+  if amount == 1 then return redis.call('ZADD', key, '0', '1') end
+  local markers = { '0', '1', '0', '2', '0', '3', '0', '4', '0', '5', '0', '6', '0', '7', '0', '8' }
+  redis.call('ZADD', key, unpack(markers, 1, math.min(2 * amount, #markers)))
 end
 
 -- Lists a stream as unread for a group, and wakes an idle consumer unless it was listed before.
@@ -50,16 +50,12 @@ local function mark_unread(group, stream, amount)
 end
 
 local function change_counter(group, field, by)
-  local counts = counter_changes[group]
-  if not counts then
-    counts = {}
-    counter_changes[group] = counts
-  end
-  counts[field] = (counts[field] or 0) + by
+  counter_changes[group] = counter_changes[group] or {}
+  counter_changes[group][field] = (counter_changes[group][field] or 0) + by
 end
 
 local function write_counters()
   for group, counts in pairs(counter_changes) do
-    for field, by in pairs(counts) do redis.pcall('HINCRBY', KEYS[1] .. 'bus:g:' .. group, field, by) end
+    for field, by in pairs(counts) do redis.pcall('HINCRBY', KEYS[1] .. 'bus:g:' .. group, field, string.format('%d', by)) end
   end
 end

@@ -6,6 +6,7 @@ by their position in lib/group. Listeners use them instead of their defaults. Th
 SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written for them.
 ]]
 --- @include lib/topic
+--- @include lib/pattern_index
 local function get_explicit_settings(group)
   local named, LEAST, MOST = {}, { 100, 1, 0, 0, 0 }, { 86400000, 1000, 1, 1, 315360000000 }
   for at, value in string.gmatch(redis.call('HGET', KEYS[1] .. 'bus:explicit-settings', group) or '', '([1-5])=(%d+)') do
@@ -45,7 +46,7 @@ local function save_group(group, settings, wants_events)
   elseif before then
     redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
   end
-  if not before or (known or '') ~= patterns then redis.call('INCR', KEYS[1] .. 'bus:version') end
+  if not before or (known or '') ~= patterns then change_patterns(group, known, patterns) end
   local time = redis.call('TIME')
   redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'seen',
     string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000)))

@@ -6,8 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  session   its id
 ARGV[2]  after     turns after this one; 0 for all
 ARGV[3]  limit     how many turns at most, 0 to 1,000
+ARGV[4]  cursor    see lib/pages; later pages have only turns
 
-Returns  {fields, participants, positions, turns}; false when there is no such session
+Returns  {cursor, turns, fields, participants, positions}; {""} when there is no such session
          fields    {name, value, ...} of HASH bus:session:<id>
          participants  {name, "<state> <at> <nth> <role>", ...}
          positions {name, turn, pending, ...}: the last turn that each was given, and how many are not settled
@@ -18,10 +19,13 @@ A session whose time is over is closed first.
 --- @include lib/clock
 --- @include lib/group
 --- @include lib/session
+--- @include lib/pages
 close_if_over(load_session(ARGV[1]))
 local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARGV[1])
-if #fields == 0 then return false end
-local key, positions, turns = KEYS[1] .. 'bus:s:n~' .. ARGV[1], {}, {}
+if #fields == 0 then return { '' } end
+local key, positions = KEYS[1] .. 'bus:s:n~' .. ARGV[1], {}
+local cursor, turns = read_entries('XRANGE', key, ARGV[4], '(' .. ARGV[2] .. '-0', ARGV[3])
+if ARGV[4] ~= '' then return { cursor, turns } end
 local groups = redis.pcall('XINFO', 'GROUPS', key)
 for _, group in ipairs(groups.err and {} or groups) do
   local facts = {}
@@ -30,5 +34,4 @@ for _, group in ipairs(groups.err and {} or groups) do
   positions[at + 1] = string.sub(facts.name, 2)
   positions[at + 2], positions[at + 3] = string.match(facts['last-delivered-id'], '^%d+'), facts.pending
 end
-if tonumber(ARGV[3]) > 0 then turns = redis.call('XRANGE', key, '(' .. ARGV[2] .. '-0', '+', 'COUNT', ARGV[3]) end
-return { fields, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. ARGV[1]), positions, turns }
+return { cursor, turns, fields, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. ARGV[1]), positions }

@@ -6,9 +6,10 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  epoch     the leader's
 ARGV[2]  seen_ms   `now` of the last call whose reply the caller got, 0 for none
 ARGV[3...]         workers whose info it needs
+last     cursor    "" to begin, then what the last call returned
 
-Returns  {now, seen, grace_ms, known, {worker, heartbeat_ms, ...}, {worker, info, ...}, expect,
-         writable}
+Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, heartbeat_ms, ...}, expect, writable}
+         cursor    "" on the last page, which alone has more than infos: so all heartbeats are of one moment
          seen      when any leader last read heartbeats, by its own account; 0 for never
          grace_ms  > 0: workers noticed that Redis was away, see tasks/heartbeat
          known     how many workers the member list has
@@ -23,24 +24,22 @@ pause. So each call says when the last one was.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
+local PAGE, from, infos = 100, tonumber(table.remove(ARGV)) or 3, {}
+for i = from, math.min(#ARGV, from + PAGE - 1) do
+  local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
+  if info then infos[#infos + 1], infos[#infos + 2] = ARGV[i], info end
+end
+if from + PAGE <= #ARGV then return { tostring(from + PAGE), infos } end
 local members_key, policy_key = KEYS[1] .. 'members', KEYS[1] .. 'policy'
 local seen = tonumber(redis.call('HGET', members_key, '*seen') or '0') or 0
 local last_seen = tonumber(ARGV[2])
 if last_seen > seen then redis.call('HSET', members_key, '*seen', ARGV[2]) end
 
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')
-local infos = {}
-for i = 3, #ARGV do
-  local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
-  if info then
-    infos[#infos + 1] = ARGV[i]
-    infos[#infos + 1] = info
-  end
-end
 local known = redis.call('HLEN', members_key)
 for _, field in ipairs({ '*seen', '*detector_state' }) do known = known - redis.call('HEXISTS', members_key, field) end
 local operator_policy = redis.call('HMGET', policy_key, 'expect', 'writable')
 return {
-  now, math.max(seen, last_seen), math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')), known, heartbeats, infos,
+  '', infos, now, math.max(seen, last_seen), math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')), known, heartbeats,
   tonumber(operator_policy[1] or '0') or 0, tonumber(operator_policy[2] or '0') or 0,
 }

@@ -135,12 +135,13 @@ def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
 
 def expire_agents(epoch: int, *, after_s: float = STAND_IN_AFTER_S) -> Call[tuple[int, int]]:
     """Mark agents without workers as offline, and start stand-ins; returns how many of each."""
-    return Call("agents/expire", 0, (epoch, round(after_s * 1000)), lambda reply: (*reply,))
+    args = (epoch, round(after_s * 1000), "")
+    return Call("agents/expire", 0, args, lambda got: (sum(got[1]), sum(got[2])), paged=True)
 
 
 def get_agents(since: int = 0, *, live: bool = True) -> Call[RegistryDelta]:
     """Read the changes since a revision; 0: everything. live: also the infos of workers."""
-    return Call("agents/get", 0, (since, int(live)), _read_delta)
+    return Call("agents/get", 0, (since, int(live), ""), _read_delta, paged=True)
 
 
 def read_stand_ins(flat: Sequence[Any]) -> dict[str, StandIn]:
@@ -172,7 +173,7 @@ def _read_result(reply: Any) -> UpdateResult:
 
 
 def _read_delta(reply: Any) -> RegistryDelta:
-    now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
+    _, now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
     return RegistryDelta(
         now_ms,
         int(revision),
@@ -181,7 +182,7 @@ def _read_delta(reply: Any) -> RegistryDelta:
         read_stand_ins(stand_ins),
         None if external is None else dict(_parse_values(external, _read_external)),
         None if offline_since is None else dict(_parse_values(offline_since, read_ms)),
-        None if infos is None else tuple(infos),
+        None if infos is None else tuple(dict(_pairs(infos)).values()),
         None if totals is None else read_totals(totals),
     )
 

@@ -176,7 +176,10 @@ def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
     """Read breakers; without names all, up to 1,000, last used first."""
     for subject in subjects:
         check_subject(subject)
-    return Call("breakers/get", 0, subjects, lambda reply: tuple(_view(*one) for one in reply))
+    args = (*subjects, "")
+    return Call(
+        "breakers/get", 0, args, lambda got: tuple(_view(*one) for one in got[1]), paged=True
+    )
 
 
 def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:

@@ -170,13 +170,13 @@ class PublishCalls(BatchCalls[tuple[OutgoingMessage, str], PublishReply]):
         return shard_of_channel(item[0].channel, self._shards), item[1]
 
     def size(self, item: tuple[OutgoingMessage, str]) -> int:
-        """Returns the size of the body."""
-        return len(item[0].body)
+        """Returns the size of the header and the body."""
+        return len(item[0].header) + len(item[0].body)
 
     def one(self, item: tuple[OutgoingMessage, str]) -> Call[PublishReply]:
         """Publishes one message."""
         call = self.many([item])
-        return Call(call.script, call.shard, call.args, lambda reply: call.read(reply)[0])
+        return Call(call.script, call.shard, call.args, lambda got: call.read(got)[0], paged=True)
 
     def many(self, items: Sequence[tuple[OutgoingMessage, str]]) -> Call[list[PublishReply]]:
         """Publishes messages in order."""
@@ -191,11 +191,12 @@ def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int,
     for at, message in enumerate(messages):
         shard = shard_of_channel(message.channel, shards) if shards > 1 else 0
         places, size = open_.get(shard, ([], 0))
-        if not places or len(places) == BATCH_MAX or size > BATCH_BYTES:
+        own = len(message.header) + len(message.body)
+        if not places or len(places) == BATCH_MAX or size + own > BATCH_BYTES:
             places, size = [], 0
             done.append((shard, places))
         places.append(at)
-        open_[shard] = places, size + len(message.body)
+        open_[shard] = places, size + own
     return done
 
 

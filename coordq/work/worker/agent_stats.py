@@ -66,9 +66,10 @@ def get_worker_infos() -> Call[list[dict[str, Any]]]:
     """Read the infos of all workers; unreadable ones are left out."""
 
     def read(reply: Any) -> list[dict[str, Any]]:
-        return [info for text in reply[2][1::2] if (info := parse_object(text))]
+        by_worker = dict(zip(reply[3][::2], reply[3][1::2], strict=True))
+        return [info for text in by_worker.values() if (info := parse_object(text))]
 
-    return Call("supervisor/get_members", 0, (), read)
+    return Call("supervisor/get_members", 0, ("",), read, paged=True)
 
 
 @dataclass(slots=True)

@@ -92,8 +92,8 @@ def test_the_search_in_a_large_group_is_limited(bus: BusShard) -> None:
     bus.new_group("g", "t.*", visibility=3600)
     for _ in range(3):
         bus.publish("t.y", *range(400))
-    for _ in range(3):
-        bus.receive("g", want=500)
+    while bus.receive("g", want=500).entries:
+        pass
 
     assert remaining(bus) == LATER
     assert remaining(bus, "t.y") == LATER

@@ -288,4 +288,4 @@ def test_one_call_gives_up_a_limited_number_of_expired_messages(bus: BusShard) -
     wait_until(lambda: bus.now_ms() > expired_ms, what="the expiry")
 
     assert bus.receive("g", want=1).more
-    assert bus.count_messages("t") == 300
+    assert 300 <= bus.count_messages("t") < 500

@@ -25,7 +25,7 @@ from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult, batches, results
 from coordq.work.handlers.hop_limit import channels_passed
 
-CLEANUP_PAGES_MAX: Final = 50
+CLEANUP_PAGES_MAX: Final = 250
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
 
 

@@ -220,7 +220,7 @@ class BusCleanupPage:
 def cleanup(
     shard: int, cursor: str = "", *, limit: int = 200, epoch: int | None = None
 ) -> Call[BusCleanupPage]:
-    """Clean up a page of up to `limit` (at most 500) groups, channels and messages.
+    """Clean up a page of groups or channels, and drop up to `limit` (at most 500) messages.
 
     epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.
     """

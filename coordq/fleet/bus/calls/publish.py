@@ -14,7 +14,7 @@ from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus.model import Message, OutgoingMessage
 
-BATCH_MAX: Final = 500
+BATCH_MAX: Final = 250
 BATCH_BYTES: Final = 1024 * 1024
 MODES: Final = ("wait", "reject", "shed")
 LOOP: Final = "loop"
@@ -60,7 +60,7 @@ def publish(
         args += (message.expires_ms, message.header, message.body)
 
     def read(reply: Any) -> list[PublishReply]:
-        numbers = [int(word) for word in reply.split()]
+        numbers = [int(word) for word in b" ".join(reply[1]).split()]
         replies: list[PublishReply] = []
         for at, length in enumerate(run_lengths):
             receivers, taken = numbers[2 * at], numbers[2 * at + 1]
@@ -72,7 +72,7 @@ def publish(
             replies += [PublishReply(message.id, 0, full=True) for message in run[taken:]]
         return replies
 
-    return Call("bus/publish", shard, tuple(args), read)
+    return Call("bus/publish", shard, (*args, ""), read, paged=True)
 
 
 def find_channel_cycle(source: str, target: str) -> Call[bool]:

@@ -96,9 +96,9 @@ def list_channels(
     """List a page of channels, the last used ones first; or only those with these names."""
 
     def read(reply: Any) -> list[ChannelView]:
-        return [_read_channel(shard, row) for row in reply]
+        return [_read_channel(shard, row) for row in reply[1]]
 
-    return Call("bus/list_channels", shard, (" ".join(names), offset, limit), read)
+    return Call("bus/list_channels", shard, (" ".join(names), offset, limit, ""), read, paged=True)
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
@@ -119,10 +119,10 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
 
 
 def get_groups(
-    shard: int, name: str = "", *, cursor: str = "0", limit: int = 500
+    shard: int, name: str = "", *, cursor: str = "0"
 ) -> Call[tuple[str, list[GroupView]]]:
     """List groups, with the cursor of the next page ("0" at the end); or only the group `name`."""
-    return Call("bus/get_groups", shard, (name, cursor, limit), _read_groups)
+    return Call("bus/get_groups", shard, (name, cursor), _read_groups)
 
 
 def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:

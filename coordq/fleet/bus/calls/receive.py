@@ -144,7 +144,7 @@ def ack_and_receive(
         how = str(sum(numbers)) if each.verdict == "a" else f"{each.delay_ms} {each.reason}"
         args += (each.verdict, each.group, each.place, how)
         args += (" ".join(map(str, numbers)), len(ids), *ids)
-    return Call("bus/ack_and_receive", shard, tuple(args), _read_result)
+    return Call("bus/ack_and_receive", shard, (*args, ""), _read_result, paged=True)
 
 
 def _limits_line(routes: dict[str, int]) -> str:
@@ -168,7 +168,7 @@ def settle_all(verdict: str, given: Sequence[ReceivedEntry], **more: Any) -> lis
 
 
 def _read_result(reply: Any) -> ReceiveResult:
-    words, next_due_ms, more, missing = reply
+    _, words, next_due_ms, more, missing = reply
     given: list[ReceivedEntry] = []
     at = 0
     while at < len(words):

@@ -65,9 +65,9 @@ def list_dead_letters(
     """List dead letters of a shard, newest first. before: the entry id at which to start."""
 
     def read(reply: Any) -> list[DeadMessage]:
-        return [_read_dead_message(shard, entry.decode(), fields) for entry, fields in reply]
+        return [_read_dead_message(shard, entry.decode(), fields) for entry, fields in reply[1]]
 
-    return Call("bus/list_dead_letters", shard, (before, limit), read)
+    return Call("bus/list_dead_letters", shard, (before, limit, ""), read, paged=True)
 
 
 def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
@@ -109,7 +109,8 @@ def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> C
 
     The others, or their groups, do not exist any more. nonce: as in `publish`.
     """
-    return Call("bus/requeue_dead_letters", shard, (nonce, *entries), int)
+    args = (nonce, *entries, "")
+    return Call("bus/requeue_dead_letters", shard, args, lambda reply: sum(reply[1]), paged=True)
 
 
 def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:

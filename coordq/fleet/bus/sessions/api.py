@@ -420,13 +420,13 @@ class AsyncSessionsAPI(AsyncAPIBase):
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
-                want = min(calls.PAGE, limit - offset)
+                want = min(calls.LIST_PAGE, limit - offset)
                 page = await self._engine.run(
                     calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
                 found += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
-                if len(page) < calls.PAGE:
+                if len(page) < calls.LIST_PAGE:
                     break
         found.sort(key=lambda view: (-view.updated_ms, view.id))
         return found[:limit]

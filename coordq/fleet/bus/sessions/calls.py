@@ -29,6 +29,7 @@ PEOPLE_MAX: Final = 1_000
 IDLE_S: Final = 86_400.0
 KEPT_S: Final = 86_400.0
 PAGE: Final = 500
+LIST_PAGE: Final = 50
 SYSTEM: Final = ("joined", "left", "closed")
 """Kinds of turns that coordq adds itself."""
 
@@ -190,18 +191,20 @@ def get_session(
     """Read a session, and its turns after a number. The reply raises NotFound."""
 
     def read(reply: Any) -> tuple[SessionView, list[Turn]]:
-        if not reply:
+        if not reply[1:]:
             _check_reply(session_id, "unknown", "")
-        fields, people, places, turns = reply
+        _, turns, fields, people, places = reply
         found = [read_turn(session_id, entry, words) for entry, words in turns]
         view = read_view(session_id, fields, raw_participants=people, raw_deliveries=places)
         return view, [turn for turn in found if turn is not None]
 
-    return Call("sessions/get", shard_of(session_id), (session_id, after, limit), read)
+    return Call(
+        "sessions/get", shard_of(session_id), (session_id, after, limit, ""), read, paged=True
+    )
 
 
 def list_sessions(
-    shard: int, name: str = "", *, offset: int = 0, limit: int = PAGE
+    shard: int, name: str = "", *, offset: int = 0, limit: int = LIST_PAGE
 ) -> Call[list[SessionView]]:
     """List a page of sessions without their participants. Those with the latest turns come first.
 

@@ -182,11 +182,12 @@ def read_heartbeats(
     last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
     workers whose info is needed.
     """
-    return Call("supervisor/read_heartbeats", 0, (epoch, last_read_ms, *wanted), _read_snapshot)
+    args = (epoch, last_read_ms, *wanted, "")
+    return Call("supervisor/read_heartbeats", 0, args, _read_snapshot, paged=True)
 
 
 def _read_snapshot(reply: Any) -> FleetSnapshot:
-    now_ms, seen_ms, grace_ms, known, beats, infos, expect, writable = reply
+    _, infos, now_ms, seen_ms, grace_ms, known, beats, expect, writable = reply
     return FleetSnapshot(
         now_ms=now_ms,
         last_read_ms=seen_ms,

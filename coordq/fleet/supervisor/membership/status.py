@@ -50,7 +50,7 @@ def get_members() -> Call[FleetData]:
     """Read everything about the workers of the fleet."""
 
     def read(reply: Any) -> FleetData:
-        now_ms, beats, infos, stored, expect, writable, readonly = reply
+        _, now_ms, beats, infos, stored, expect, writable, readonly = reply
         return FleetData(
             now_ms=now_ms,
             beats=read_beats(beats),
@@ -63,7 +63,7 @@ def get_members() -> Call[FleetData]:
             read_only=parse_read_only(readonly),
         )
 
-    return Call("supervisor/get_members", 0, (), read)
+    return Call("supervisor/get_members", 0, ("",), read, paged=True)
 
 
 @dataclass(frozen=True, slots=True)

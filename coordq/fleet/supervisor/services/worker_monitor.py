@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base import clock, metrics
 from coordq.engine import keys, schema
+from coordq.engine.scan import scan_flat
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events, set_leader_report
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
@@ -43,7 +44,8 @@ ROUNDS_PER_BEAT: Final = 4
 CPU_SHARE: Final = 0.05
 """The largest part of a core that it uses: in a very large fleet rounds are less frequent."""
 AT_ONCE: Final = 500
-"""How many requests for worker info, or changes, are sent in one call."""
+"""For how many workers a round asks for their info."""
+CHANGES_PAGE: Final = 200
 PUBLISH_S: Final = 1.0
 REPORT_TTL_MS: Final = 15_000
 SERVER_S: Final = 30.0
@@ -127,7 +129,7 @@ class WorkerMonitor(LeaderService):
     async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
         """Read the member list; returns the detector's state that is stored in it."""
         key = keys.member_list(keys.root(term.engine.namespace, 0))
-        stored = read_members(await term.engine.execute(0, "HGETALL", key))
+        stored = read_members(await scan_flat(term.engine, 0, "HSCAN", key))
         detector.load_members(stored.members, stored.names)
         return stored.detector_state.decode(errors="replace")
 
@@ -195,8 +197,8 @@ class WorkerMonitor(LeaderService):
         news = memory if memory != self._saved_state else ""
         if not changes and not news:
             return
-        for first in range(0, max(1, len(changes)), AT_ONCE):
-            part = changes[first : first + AT_ONCE]
+        for first in range(0, max(1, len(changes)), CHANGES_PAGE):
+            part = changes[first : first + CHANGES_PAGE]
             answers = await term.run(update_members(term.epoch, part, detector_state=news))
             detector.confirm(answers, found)
             dead = [entry.member for entry in part if entry.verb == "dead"]

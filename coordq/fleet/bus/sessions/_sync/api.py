@@ -419,13 +419,13 @@ class SessionsAPI(APIBase):
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
-                want = min(calls.PAGE, limit - offset)
+                want = min(calls.LIST_PAGE, limit - offset)
                 page = self._engine.run(
                     calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
                 found += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
-                if len(page) < calls.PAGE:
+                if len(page) < calls.LIST_PAGE:
                     break
         found.sort(key=lambda view: (-view.updated_ms, view.id))
         return found[:limit]

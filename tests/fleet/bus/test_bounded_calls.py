@@ -1,0 +1,216 @@
+"""Calls of the bus do a limited amount of work, and continue without losing or repeating any."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+
+from coordq import Client
+from coordq.engine.call import Call
+from coordq.fleet.bus.calls import queries
+from coordq.fleet.bus.calls.consumer_group import cleanup, unsubscribe
+from coordq.fleet.bus.calls.publish import publish
+from coordq.fleet.bus.calls.receive import ReceivedEntry, ack_and_receive, settle_all
+from coordq.fleet.bus.dead_letters.calls import list_dead_letters, requeue_dead_letters
+from coordq.fleet.bus.model import encode_message
+from coordq.work.handlers.topics import matches
+from tests.fleet.bus.bus_shard import BusShard, nonce
+from tests.fleet.page_costs import measure
+from tests.lost_reply import ENGINES, drop_next_reply
+from tests.lua_keys import lua_key
+from tests.proxy import LossyProxy
+
+COMMANDS_MAX = 900
+LARGE = "x" * 300_000
+
+
+def publishing(*topics: str, mode: str = "wait") -> Call[Any]:
+    """The call that publishes its position to each topic."""
+    messages = [encode_message(topic, at) for at, topic in enumerate(topics)]
+    return publish(0, messages, mode=mode, nonce=nonce())
+
+
+def receive_all(bus: BusShard, group: str) -> list[ReceivedEntry]:
+    """Receives until nothing is left, and checks the cost of each call."""
+    entries: list[ReceivedEntry] = []
+    while True:
+        cost = measure(bus.engine, ack_and_receive(0, "r1", [group], limit=500, nonce=nonce()))
+        assert cost.commands < COMMANDS_MAX
+        assert cost.sent_bytes < 2 * len(LARGE)
+        entries += cost.result.entries
+        if not cost.result.more:
+            return entries
+
+
+def test_a_topic_without_readers_does_not_depend_on_other_groups(bus: BusShard) -> None:
+    """Neither the commands nor the keys that they read grow with the groups."""
+    bus.new_group("first", "orders.first.*")
+    bus.publish("log.1", 1)
+    few = measure(bus.engine, publishing("log.1", "orders.none.x"))
+    for number in range(100):
+        bus.new_group(f"g{number}", f"orders.{number}.*")
+    bus.execute("SET", lua_key(bus.root, "bus:patterns"), "reading this would fail")
+
+    assert measure(bus.engine, publishing("log.1", "orders.none.x")).commands == few.commands
+
+
+def test_the_index_matches_as_python_does(bus: BusShard) -> None:
+    """All patterns and topics of up to three words, after some patterns were replaced."""
+    heads = [words for size in range(3) for words in product(("a", "ab", "*"), repeat=size)]
+    patterns = [".".join((*head, last)) for head in heads for last in ("a", "*", "**")]
+    for at, pattern in enumerate(patterns):
+        bus.new_group(f"g{at}", "**")
+        bus.new_group(f"g{at}", pattern)
+
+    for size in (1, 2, 3):
+        for topic in map(".".join, product(("a", "ab"), repeat=size)):
+            bus.publish(topic, 1)
+            view = bus.channel(topic)
+            assert view is not None
+            assert set(view.groups) == {
+                f"g{at}" for at, pattern in enumerate(patterns) if matches(pattern, topic)
+            }
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_groups_of_a_build_without_the_index_get_messages(
+    bus: BusShard, *, has_index: bool
+) -> None:
+    """It may have written all data, or run beside this one."""
+    bus.new_group("new", "t.*")
+    bus.new_group("old", "other")
+    bus.set_capacity("t.*", 7)
+    bus.execute("HSET", lua_key(bus.root, "bus:patterns"), "old", "t.x")
+    bus.execute("INCR", lua_key(bus.root, "bus:version"))
+    if not has_index:
+        bus.execute("DEL", lua_key(bus.root, "bus:pattern-index"))
+    bus.new_group("later", "t.**")
+
+    assert bus.publish("other", 1)[0].receivers == 0
+    assert [reply.full for reply in bus.publish("t.x", *range(8))] == [False] * 7 + [True]
+    assert bus.publish("t.y", 1)[0].receivers == 2
+    assert bus.receive_bodies("old") == list(range(7))
+
+
+def test_many_topics_are_published_read_and_settled_in_pages(bus: BusShard) -> None:
+    """Each message arrives once."""
+    bus.new_group("g", "t.*")
+
+    published = measure(bus.engine, publishing(*(f"t.{number}" for number in range(200))))
+    entries = receive_all(bus, "g")
+    verdicts = settle_all("a", entries[:100]) + settle_all("d", entries[100:])
+    call = ack_and_receive(0, "r1", ["g"], limit=0, nonce=nonce(), settlements=verdicts)
+    settled = measure(bus.engine, call)
+
+    assert max(published.commands, settled.commands) < COMMANDS_MAX
+    assert [reply.receivers for reply in published.result] == [1] * 200
+    assert sorted(entry.message().body for entry in entries) == list(range(200))
+    assert (bus.counters("g")["handled"], bus.counters("g")["dead"]) == (100, 100)
+    assert len(bus.run(queries.list_channels(0))) == 200
+
+
+@pytest.mark.parametrize("kind", ENGINES)
+def test_a_page_whose_reply_is_lost_is_published_once(
+    bus: BusShard, proxy: LossyProxy, kind: str
+) -> None:
+    """The repeated call returns the cursor of the first."""
+    bus.new_group("g", "t.*")
+    call = publishing(*(f"t.{number}" for number in range(60)))
+    drop_next_reply(bus, proxy, call)
+
+    replies = ENGINES[kind](proxy.url, bus.engine.namespace, call)
+
+    assert (proxy.dropped, len(replies)) == (1, 60)
+    assert sorted(entry.message().body for entry in receive_all(bus, "g")) == list(range(60))
+
+
+def test_a_full_channel_stays_full_for_later_pages(bus: BusShard) -> None:
+    """Otherwise a small message would overtake a large one that has to wait."""
+    bus.new_group("g", "t.*")
+    bus.set_capacity("t.x", 100, 1000)
+    between = [encode_message(f"t.{number}", 0) for number in range(60)]
+    first, large, small = (encode_message("t.x", body) for body in (1, "x" * 1000, 2))
+
+    replies = bus.publish_all([first, large, *between, small])
+
+    assert [reply.id for reply in replies if reply.full] == [large.id, small.id]
+
+
+def test_shedding_continues_within_a_batch(bus: BusShard) -> None:
+    """Each new message replaces one low message."""
+    bus.new_group("g", "t")
+    bus.set_capacity("t", 200)
+    bus.publish("t", *range(160), priority="low")
+
+    cost = measure(bus.engine, publishing(*["t"] * 200, mode="shed"))
+
+    assert cost.commands < COMMANDS_MAX
+    assert not any(reply.full for reply in cost.result)
+    assert len(bus.dead_letters()) == 160
+    assert [entry.message().body for entry in receive_all(bus, "g")] == list(range(200))
+
+
+def test_large_messages_are_read_one_at_a_time(bus: BusShard) -> None:
+    """Also as dead letters, and after those were requeued."""
+    bus.new_group("g", "t")
+    bus.publish("t", *[LARGE] * 4, 1)
+
+    bus.settle("d", *receive_all(bus, "g"))
+    listed = measure(bus.engine, list_dead_letters(0))
+    ids = [letter.id.partition("/")[2] for letter in listed.result]
+    requeued = measure(bus.engine, requeue_dead_letters(0, ids, nonce=nonce()))
+
+    assert listed.sent_bytes < 2 * len(LARGE)
+    assert (requeued.result, requeued.calls) == (5, 4)
+    assert len(receive_all(bus, "g")) == 5
+
+
+def test_cleanup_continues_within_the_groups_of_a_channel(bus: BusShard) -> None:
+    """It reaches the end, and each removed group is reported once."""
+    for number in range(300):
+        bus.new_group(f"g{number}", "t.*")
+    for topic in ("t.a", "t.b"):
+        bus.publish(topic, 1)
+    for number in range(100):
+        bus.run(unsubscribe(0, f"g{number}"))
+
+    costs = [measure(bus.engine, cleanup(0))]
+    while costs[-1].result.cursor:
+        costs.append(measure(bus.engine, cleanup(0, costs[-1].result.cursor)))
+
+    removed = [group for cost in costs for group in cost.result.removed_groups]
+    assert max(cost.commands for cost in costs) < COMMANDS_MAX
+    assert sorted((one.group, one.messages) for one in removed) == sorted(
+        (f"g{number}", 2) for number in range(100)
+    )
+
+
+def test_all_groups_are_listed(bus: BusShard, client: Client) -> None:
+    """Redis returns a small hash whole, however few fields a scan asks for."""
+    names = sorted(bus.new_group(f"g{number}") for number in range(100))
+
+    assert 0 < len(bus.run(queries.get_groups(0))[1]) < 100
+    assert [view.name for view in client.bus.groups()] == names
+
+
+def test_the_delivery_log_takes_few_bytes_for_a_batch(bus: BusShard, client: Client) -> None:
+    """It still knows the entry of each message."""
+    bus.new_group("g", "t")
+    ids = [result.id for result in client.bus.publish_many([("t", 1)] * 200)]
+    bus.ack(*bus.receive("g").entries[::2])
+
+    states = [client.bus.delivery(each).groups[0].state for each in ids]
+
+    assert states == ["acknowledged", "held"] * 50 + ["waiting"] * 100
+    assert bus.execute("STRLEN", lua_key(bus.root, "bus:delivery-log")) < 200 * 20
+
+
+def test_a_long_transcript_is_read_in_pages(client: Client) -> None:
+    """Each turn comes once, in order."""
+    session = client.sessions.open(agent="ann")
+    for number in range(3):
+        session.say([number, LARGE])
+
+    assert [turn.body[0] for turn in session.transcript()] == [0, 1, 2]
