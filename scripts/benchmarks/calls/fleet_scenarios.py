@@ -33,14 +33,13 @@ ROUNDS_MAX = 10
 
 @with_values
 async def leader(w: World) -> None:
-    """Each service of the leader but the audit, with due tasks, lost claims and an old flow."""
+    """Each service of the leader but the audit, with due tasks, lost claims and stuck flows."""
     await w.claim(f"{w.name}/0.0:a", lease_ms=1)
     await w.client.tasks.enqueue_many(w.items(), queue=w.name, delay=0.001)
     await w.client.memory.prefer_better_agents()
     won = await w.run(calls.acquire_leadership(calls.LeaderCandidate("leader", HOUR_S * 1000)))
     term = LeadershipTerm(w.client.engine, name="leader", epoch=won.leader.epoch)
     await w.run(calls.publish_epoch(0, term.epoch))
-    await w.run(calls.add_leader_events(0, term.epoch, [(w.name, "suspect", "")] * 500))
     beats = {f"member-{at}": 0 for at in range(w.sizes.workers)} | {w.name: 0}
     await w.run(member_list.forget_on_shard(0, term.epoch, beats))
     duties = services(SupervisorSettings(stuck_after_s=0.001))
