@@ -98,6 +98,11 @@ def unique(root: str, digest: str) -> str:
     return f"{root}unique:{digest}"
 
 
+def wakeups(root: str) -> str:
+    """Wake-ups for workers with very many queues or task names: STREAM, capped, expires."""
+    return f"{root}wakeups"
+
+
 def marker(root: str, queue: str, route: str) -> str:
     """Markers that wake idle workers: ZSET, which they block on."""
     return f"{root}marker:{queue}:{route}"

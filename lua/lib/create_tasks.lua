@@ -189,7 +189,9 @@ local function create_task(group, id, args, existing)
   if left then
     local fits = left.tasks >= 1 and left.bytes >= size
     if not fits and (not make_room or left.may_grow) then return '-' end
-    if not fits and not make_room(group, id, args, left, size) then
+    fits = fits or make_room(group, id, args, left, size)
+    if fits == nil then return '-' end
+    if not fits then
       handled[id] = group.digest or true
       return '!'
     end

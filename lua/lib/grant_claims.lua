@@ -145,20 +145,28 @@ local function take_tasks(queue, list, amount, tasks, seen)
   return #entries
 end
 
+local served_routes = nil -- as a set, with their number at index 1
+local searched = {} -- the last result of search_index, by queue
+
 local function serves(served, list)
   return string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
     or string.sub(list, -1) == '~' and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
 end
 
--- Returns lists of a queue, best first, among them all that the caller serves. In a long index it looks up the
--- caller's routes, so the work depends on their number, and not on the routes of others.
-local function candidate_lists(queue, served)
-  local SCAN_MAX, LISTS_PER_ROUTE, key = 256, 8, KEYS[1] .. 'ready-index:' .. queue
-  local lists = redis.call('ZRANGE', key, 0, SCAN_MAX - 1)
-  if #lists < SCAN_MAX then return lists end
-  local _, routes = string.gsub(served, '[^ ]+', '')
-  if redis.call('ZCARD', key) <= LISTS_PER_ROUTE * routes then return redis.call('ZRANGE', key, 0, -1) end
-  local found, ranks = {}, {}
+-- Returns the lists of a long index that the caller serves, best first. It reads all lists or looks up the caller's
+-- routes, whichever is less, so the work does not grow with the routes of others. Also returns how much that was.
+local function search_index(key, served)
+  local LISTS_PER_ROUTE, found, ranks, size = 8, {}, {}, redis.call('ZCARD', key)
+  if not served_routes then
+    served_routes = { 0 }
+    for route in string.gmatch(served, '[^ ]+') do served_routes[route], served_routes[1] = true, served_routes[1] + 1 end
+  end
+  if size <= LISTS_PER_ROUTE * served_routes[1] then
+    for _, list in ipairs(redis.call('ZRANGE', key, 0, -1)) do
+      if served_routes[string.match(list, '^.?([^~]*)')] then found[#found + 1] = list end
+    end
+    return found, size
+  end
   for route in string.gmatch(served, '[^ ]+') do
     local fair = route .. '~'
     local names = { '0' .. route, '1' .. route, '2' .. route, '3' .. route, '0' .. fair, '1' .. fair, '2' .. fair,
@@ -168,29 +176,41 @@ local function candidate_lists(queue, served)
     end
   end
   table.sort(found, function(a, b) return ranks[a] < ranks[b] or ranks[a] == ranks[b] and a < b end)
-  return found
+  return found, LISTS_PER_ROUTE * served_routes[1]
 end
 
--- Returns the best list of a queue that the caller may take from, and whether it serves another one.
-local function best_list(queue, served, preference)
-  local best
-  for _, list in ipairs(candidate_lists(queue, served)) do
-    if serves(served, list) then
-      if best then return best, true end
-      if not (preference and preference.leaves(queue, list)) then best = list end
-    end
+-- Returns the best lists of a queue that the caller serves, `enough` of them if there are so many, and the work.
+local function served_lists(queue, served, enough)
+  local key, found = KEYS[1] .. 'ready-index:' .. queue, {}
+  local lists = redis.call('ZRANGE', key, '0', '31')
+  for _, list in ipairs(lists) do
+    if serves(served, list) then found[#found + 1] = list end
+    if #found == enough then return found, #lists end
   end
-  return best, false
+  if #lists < 32 then return found, #lists end
+  local all, work = search_index(key, served)
+  searched[queue] = all
+  return all, 2 * work
 end
 
--- Adds a marker for each list that still has something for a caller like this one: the marker that woke the
--- caller may have been for a task that it had no room for.
+-- Returns the best list of a queue that the caller may take from, whether it serves another one, and the work.
+local function best_list(queue, served, preference)
+  local lists, work = served_lists(queue, served, preference and math.huge or 2)
+  for i, list in ipairs(lists) do
+    if not (preference and preference.leaves(queue, list)) then return list, i < #lists, work end
+  end
+end
+
+-- Adds a marker for the best lists that still have something for a caller like this one: the marker that woke the
+-- caller may have been for a task that it had no room for. Those whom it wakes do the same.
 local function wake_others(queues, served)
+  local left = 32
   for name in string.gmatch(queues, '[^ ]+') do
-    if not get_queue_settings(name).paused then
-      for _, list in ipairs(candidate_lists(name, served)) do
-        if serves(served, list) then wake_workers(name, list, 1) end
-      end
+    local lists = not get_queue_settings(name).paused and (searched[name] or served_lists(name, served, left))
+    for _, list in ipairs(lists or {}) do
+      wake_workers(name, list, 1, true)
+      left = left - 1
+      if left == 0 then return end
     end
   end
 end
@@ -205,16 +225,18 @@ local function get_preference(worker)
   return preference
 end
 
--- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, 1 when there
--- may be more, and next_due or the earlier end of another's head start. Returns no tasks while the fleet is
--- read-only, see lib/read_only.
+-- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, `more` as in tasks/claim,
+-- and next_due or the earlier end of another's head start. While the fleet is read-only it returns no tasks, and the
+-- caller asks again every second: the end of that mode wakes nobody.
 local function choose_tasks(queues, served, want, claimant, next_due)
-  local SCAN_MAX = 1000
+  local SCAN_MAX, WORK_MAX, work = 1000, 2000, 0
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   -- one command asks for all that is rare
   local rare = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',
     reroute_key, KEYS[1] .. 'claim-preference')
-  if rare > 0 and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0, next_due end
+  if rare > 0 and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then
+    return {}, -1, math.min(next_due or math.huge, now + 1000)
+  end
   local preference = rare > 0 and redis.call('EXISTS', KEYS[1] .. 'claim-preference') == 1
     and get_preference(string.match(claimant, '^[^/:]*'))
   limits_exist = rare > (preference and 1 or 0)
@@ -227,9 +249,10 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     end
   end
   for name in string.gmatch(queues, '[^ ]+') do
-    while #tasks < want and scanned < SCAN_MAX and not get_queue_settings(name).paused do
-      local list, others = best_list(name, served, preference)
+    while #tasks < want and scanned < SCAN_MAX and work < WORK_MAX and not get_queue_settings(name).paused do
+      local list, others, lists_read = best_list(name, served, preference)
       if not list then break end
+      work = work + 16 + lists_read
       local amount = others and math.min(want - #tasks, 8) or want - #tasks
       local found = take_tasks(name, list, amount, tasks, seen)
       scanned = scanned + math.max(1, found)
@@ -237,11 +260,11 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     end
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local full = #tasks >= want or scanned >= SCAN_MAX or more_rerouted
+  local full = #tasks >= want or scanned >= SCAN_MAX or work >= WORK_MAX or more_rerouted
   if limits_exist then tasks = get_admission().remaining(tasks) end
   if preference then
     preference.note_claim(queues, served, not full)
     next_due = preference.due and math.min(preference.due, next_due or math.huge) or next_due
   end
-  return tasks, full and 1 or 0, next_due
+  return tasks, full and 1 or preference and preference.due and -1 or 0, next_due
 end

@@ -12,6 +12,8 @@ A tenant's tasks are in a list of their own, <priority><route>~<tenant>. All ten
 share one entry of the index, <priority><route>~: see lib/tenant_fairness.
 
 Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, one for each worker to wake.
+Workers with too many queues or routes for that read the events instead, and STREAM wakeups for markers that come
+without an event. It exists only while there is such a worker.
 ]]
 local HEAD_START_MS = { ['0'] = 3600000, ['1'] = 600000, ['2'] = 0, ['3'] = -600000 }
 
@@ -33,17 +35,19 @@ local function route_of(list)
   return string.sub(list, 2, cut and cut - 1)
 end
 
-local function add_markers(queue, route, amount)
+local function add_markers(queue, route, amount, has_event)
   local markers = {}
   for i = 1, amount do
     markers[2 * i - 1], markers[2 * i] = '0', i
   end
   redis.call('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. route, unpack(markers))
+  if has_event then return end
+  redis.pcall('XADD', KEYS[1] .. 'wakeups', 'NOMKSTREAM', 'MAXLEN', '~', '1000', '*', 'e', 'wakeup ' .. queue .. ' ')
 end
 
-local function wake_workers(queue, list, entries)
+local function wake_workers(queue, list, entries, has_event)
   local MARKERS_MAX = 8
-  add_markers(queue, route_of(list), math.min(entries, MARKERS_MAX))
+  add_markers(queue, route_of(list), math.min(entries, MARKERS_MAX), has_event)
 end
 
 local function push_ready(queue, list, entries, at_head)
@@ -62,5 +66,5 @@ local function push_ready(queue, list, entries, at_head)
     end
   end
   -- a list that held tasks before has its marker, or a worker took that and is about to claim
-  if at_head or length == #entries or #entries > 1 then wake_workers(queue, list, #entries) end
+  if at_head or length == #entries or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
 end

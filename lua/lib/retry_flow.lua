@@ -64,6 +64,7 @@ local function make_retry(flow, flows)
   local function reset_to_waiting(task, flags)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
     task.flags = string.gsub(task.flags, '[^ajrdstmniwf]', '') .. flags
+    redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
     change_counter(task.queue, 'waiting', 1)
     task.state, task.version, task.since, task.worker = 'w', task.version + 1, now, '-'
     task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'

@@ -44,11 +44,6 @@ local function make_fairness()
     return weights
   end
 
-  -- To be called after weights were written.
-  function fairness.clear_cache()
-    strides, has_weights = {}, {}
-  end
-
   local function stride_of(queue, tenant)
     local known = strides[queue] or {}
     strides[queue] = known
@@ -94,15 +89,9 @@ local function make_fairness()
   end
 
   -- Tenants of a queue begin to take turns, all from the same pass, or no longer take turns.
-  function fairness.reset_passes(queue, fair_list)
-    local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
-    for _, tenant in ipairs(redis.call('ZRANGE', key, 0, -1)) do
-      if get_queue_settings(queue).unfair then
-        set_pass_by_age(queue, fair_list, tenant)
-      else
-        redis.call('ZADD', key, 0, tenant)
-      end
-    end
+  function fairness.reset_pass(queue, fair_list, tenant)
+    if get_queue_settings(queue).unfair then return set_pass_by_age(queue, fair_list, tenant) end
+    return redis.call('ZADD', KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list, 'XX', 0, tenant)
   end
 
   -- turn_back: its last turn brought nothing, so it is next.

@@ -7,7 +7,8 @@ ARGV[1]  queue     its name
 ARGV[2]  list      of the more urgent task, as in tasks/enqueue
 ARGV[3]  nonce     the same after a lost reply
 
-Returns  1, also when an earlier call did it; 0 when no task here is less urgent
+Returns  1, also when an earlier call did it; 0 when no task here is less urgent; -1 when it has only removed outdated
+         entries: call again
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -20,7 +21,8 @@ Returns  1, also when an earlier call did it; 0 when no task here is less urgent
 --- @include lib/shed
 local REMEMBERED_MS, nonce_key = 60000, KEYS[1] .. 'shed-nonce:' .. ARGV[3]
 if redis.call('EXISTS', nonce_key) == 1 then return 1 end
-if not shed_less_urgent({ queue = ARGV[1], list = ARGV[2] }) then return 0 end
+local freed = shed_less_urgent({ queue = ARGV[1], list = ARGV[2] })
+if not freed then return freed == nil and -1 or 0 end
 redis.call('SET', nonce_key, 1, 'PX', REMEMBERED_MS)
 flush_changes()
 return 1

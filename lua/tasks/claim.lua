@@ -7,14 +7,15 @@ ARGV[1]  claimant  <worker>/<child>:<fetcher>; the part before ':' becomes the r
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[3]  want      how many at most, 1 to 1000
 ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
-ARGV[5]  queues    "queue queue ...", in order of preference
+ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and 2,000 pairs
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
                    #<code version>, see lib/reroute
 
 Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it
          next_due_ms  from now until something is due, -1 when nothing is scheduled
-         more         1 when there may be more for this claimant right now
+         more         1 when there may be more for this claimant right now; -1 when tasks may be held back until
+                      next_due_ms
          routes       how many routes with requirements there are: when this changes, read them again
          waited_ms    for how long the task in the middle was ready; -1 without tasks, and in a repeated call
          request      only on several shards: a task that needs a permit first, see lib/shared_limits; it counts

@@ -7,15 +7,15 @@ ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  dead_ms   dead letters older than this are deleted; 0 = none
 ARGV[3]  events_ms events older than this are deleted; 0 = none
 ARGV[4]  ended_at  position in the list of ended tasks to continue at, 0 to begin
-ARGV[5]  queues_at cursor of the queues to continue at, 0 to begin
-ARGV[6]  limit     how many dead letters, ended tasks and queues to look at, 1 to 1000
+ARGV[5]  queues_at position in the queues to continue at, "" to begin
+ARGV[6]  limit     how many dead letters and ended tasks to look at, 1 to 1000
 
 Returns  {dead, events, ended, lists, ended_at, queues_at}
          dead      dead letters deleted, now or when they are no longer needed; if as many as the limit, there may be more
          events    stream entries deleted
          ended     ended tasks removed from the list because their records have expired
          lists     empty ready lists removed from the index
-         ended_at, queues_at  for the next call; 0 when the end was reached
+         ended_at, queues_at  for the next call; 0 and "" when the end was reached
 ]]
 --- @include lib/clock
 --- @include lib/epoch
@@ -25,6 +25,7 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
 --- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/finalize_task
+--- @include lib/paged_scan
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local limit = tonumber(ARGV[6])
@@ -58,17 +59,17 @@ local function remove_expired_from_ended(at)
   return removed, #ids == limit and at + limit - removed or 0
 end
 
-local function remove_empty_lists(cursor)
-  local page, removed = redis.call('SSCAN', KEYS[1] .. 'queues', cursor, 'COUNT', limit), 0
-  for _, name in ipairs(page[2]) do
-    for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, -1)) do
+local function remove_empty_lists(position)
+  local state, removed = read_position(position), 0
+  local stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, function(name, lists)
+    return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. name, lists, function(list)
       if redis.call('EXISTS', KEYS[1] .. 'ready:' .. name .. ':' .. list,
         KEYS[1] .. 'fair:' .. name .. ':' .. list) == 0 then
         removed = removed + redis.call('ZREM', KEYS[1] .. 'ready-index:' .. name, list)
       end
-    end
-  end
-  return removed, page[1]
+    end)
+  end)
+  return removed, stopped and cjson.encode(state) or ''
 end
 
 local dead, events = delete_old_dead_letters(tonumber(ARGV[2])), delete_old_events(tonumber(ARGV[3]))

@@ -1,71 +1,63 @@
 --[[
-tasks/list_tenants: returns some tenants with their weights and started tasks, and their backlogs in some queues.
+tasks/list_tenants: returns the weights, started tasks and backlogs of tenants, a page a call.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  cursor    "0", then what the page before returned
-ARGV[2]  tenant    only this one; "" for all
+ARGV[1]  tenant    only this one; "" for all
+ARGV[2]  position  "" to begin, then what the page before returned
 
-Returns  {cursor, tenant, weight, started, backlog, weights, ...}
-         cursor   of the next page, "0" after the last. If it has a space, that page has the same tenants with further
-                  queues: add it to this one. Otherwise a tenant that is on a second page is counted anew there
-         started  tasks started since it was first seen; 0 on the pages that are added
-         backlog  entries in its ready lists, including outdated ones
-         weights  {queue, weight, ...} where another weight counts
-
-The budget of commands is checked after each page of SSCAN, so it can be exceeded by the ready lists of those queues.
+Returns  {{tenant, weight, started, backlog, weights, ...}, position}
+         started   tasks started since it was first seen
+         backlog   entries in its ready lists, including outdated ones
+         weights   {queue, weight, ...} where another weight counts
+         position  "" after the last page. It walks the tenants and then the queues: add up the rows of a tenant
 ]]
 --- @include lib/clock
 --- @include lib/queue
 --- @include lib/ready_lists
-local TENANTS, QUEUES, budget, fairness = 200, 10, 300, get_fairness()
-local tenant_cursor, queue_cursor = string.match(ARGV[1], '^(%d+) ?(%d*)$')
-
-local function call(...)
-  budget = budget - 1
-  return redis.call(...)
-end
-
-local page = ARGV[2] == '' and call('HSCAN', KEYS[1] .. 'tenants', tenant_cursor, 'COUNT', TENANTS)
-  or { '0', { ARGV[2], call('HGET', KEYS[1] .. 'tenants', ARGV[2]) } }
-local names, backlogs, weights = {}, {}, {}
-for i = 1, #page[2], 2 do
-  if page[2][i + 1] then names[#names + 1], backlogs[#names + 1], weights[#names + 1] = page[2][i], 0, {} end
-end
-if #names == 0 then return { page[1] } end
+--- @include lib/paged_scan
+local only, state, fairness, rows = ARGV[1], read_position(ARGV[2]), get_fairness(), {}
+state.tenants, state.queues = state.tenants or {}, state.queues or {}
 
 local function format_weight(text) return fairness.format_pass(1 / fairness.stride_for(text)) end
 
-local function add_queue(queue)
-  for i, weight in ipairs(call('HMGET', KEYS[1] .. 'weights:' .. queue, unpack(names))) do
-    local own = weights[i]
-    if weight then own[#own + 1], own[#own + 2] = queue, format_weight(weight) end
-  end
-  for _, list in ipairs(call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
-    if string.sub(list, -1) == '~' then
-      local suffix = queue .. ':' .. list
-      budget = budget - #names / 20 -- a command with many names costs as much as several
-      for i, has_tasks in ipairs(call('ZMSCORE', KEYS[1] .. 'fair:' .. suffix, unpack(names))) do
-        if has_tasks then backlogs[i] = backlogs[i] + call('LLEN', KEYS[1] .. 'ready:' .. suffix .. names[i]) end
-      end
-    end
-  end
-  budget = budget - #names / 20
+local function row_of(tenant)
+  rows[tenant] = rows[tenant] or { started = '0', backlog = 0, weights = {} }
+  return rows[tenant]
 end
 
-local started = queue_cursor == '' and call('HMGET', KEYS[1] .. 'tenant-starts', unpack(names)) or {}
-repeat
-  local queues = call('SSCAN', KEYS[1] .. 'queues', queue_cursor == '' and '0' or queue_cursor, 'COUNT', QUEUES)
-  for _, queue in ipairs(queues[2]) do add_queue(queue) end
-  queue_cursor = queues[1]
-until queue_cursor == '0' or budget <= 0
+local function scan_tenants(command, key, inner, each)
+  if only == '' then return scan_members(command, key, inner, each) end
+  if not inner.cursor then each(only) end
+  inner.cursor = '0'
+end
 
-local reply = { queue_cursor == '0' and page[1] or tenant_cursor .. ' ' .. queue_cursor }
-for i, name in ipairs(names) do
-  if started[i] ~= nil or backlogs[i] > 0 or #weights[i] > 0 then
-    local at = #reply
-    reply[at + 1], reply[at + 2], reply[at + 3] = name, format_weight(page[2][2 * i]), started[i] or '0'
-    reply[at + 4], reply[at + 5] = backlogs[i], weights[i]
+local function add_queue(queue, inner)
+  local key = KEYS[1] .. 'weights:' .. queue
+  inner.weights, inner.lists = inner.weights or {}, inner.lists or {}
+  return scan_tenants('HSCAN', key, inner.weights, function(tenant)
+    local weight = redis.call('HGET', key, tenant)
+    local weights = weight and row_of(tenant).weights
+    if weight then weights[#weights + 1], weights[#weights + 2] = queue, format_weight(weight) end
+  end) or scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue, inner.lists, function(list, tenants)
+    return string.sub(list, -1) == '~' and scan_tenants('ZSCAN', KEYS[1] .. 'fair:' .. queue .. ':' .. list, tenants,
+      function(tenant)
+        local row = row_of(tenant)
+        row.backlog = row.backlog + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant)
+      end)
+  end)
+end
+
+if redis.call('EXISTS', KEYS[1] .. 'tenants') == 0 then return { {}, '' } end
+local stopped = scan_tenants('HSCAN', KEYS[1] .. 'tenants', state.tenants, function(tenant)
+  row_of(tenant).started = redis.call('HGET', KEYS[1] .. 'tenant-starts', tenant) or '0'
+end) or scan_members('SSCAN', KEYS[1] .. 'queues', state.queues, add_queue)
+local reply = {}
+for tenant, row in pairs(rows) do
+  local weight, at = redis.call('HGET', KEYS[1] .. 'tenants', tenant), #reply
+  if weight then
+    reply[at + 1], reply[at + 2], reply[at + 3] = tenant, format_weight(weight), row.started
+    reply[at + 4], reply[at + 5] = row.backlog, row.weights
   end
 end
-return reply
+return { reply, stopped and cjson.encode(state) or '' }

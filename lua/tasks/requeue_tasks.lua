@@ -57,6 +57,7 @@ local function requeue(task)
   task.flags = flags == '' and '-' or flags
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   if task.options ~= '' then reset_options(task) end
+  redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- it may have been removed as unused
   make_ready(task)
   add_event(task.id, 'requeued', task)
 end

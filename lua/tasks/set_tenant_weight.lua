@@ -7,58 +7,51 @@ ARGV[1]  tenant    its name
 ARGV[2]  weight    WEIGHT_MIN to WEIGHT_MAX; "" deletes it: then the general weight counts at the queue. Without
                    a queue it deletes the tenant, which starts over with weight 1
 ARGV[3]  queue     where it counts, in place of the general weight; "" for the general one
+ARGV[4]  position  "" to begin, then what the page before returned
 
-Returns  1 when the tenant had a weight there, else 0
+Returns  {known, position}
+         known     1 when the tenant had a weight there, else 0
+         position  "" after the last page
 
-The time that a tenant has waited counts: the rest of the way to its next turn grows or shrinks with its stride. A
-deleted tenant that has ready tasks stays known, with the weight 1.
+The time that a tenant has waited counts: the rest of the way to its next turn grows or shrinks with its stride. Later
+pages only shorten it to the new stride, which is safe to repeat. A deleted tenant that has ready tasks stays known, with
+the weight 1.
 ]]
 --- @include lib/layout
 --- @include lib/clock
 --- @include lib/queue
 --- @include lib/ready_lists
-local tenant, weight, where, fairness = ARGV[1], ARGV[2], ARGV[3], get_fairness()
-local queues = where == '' and redis.call('SMEMBERS', KEYS[1] .. 'queues') or { where }
+--- @include lib/paged_scan
+local tenant, weight, where, is_first, fairness = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '', get_fairness()
+local general_key, state, has_tasks = KEYS[1] .. 'tenants', read_position(ARGV[4]), false
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
-redis.call('PERSIST', KEYS[1] .. 'tenants')
+redis.call('PERSIST', general_key)
+local key = where == '' and general_key or KEYS[1] .. 'weights:' .. where
+local old_general, old = redis.call('HGET', general_key, tenant), redis.call('HGET', key, tenant)
+if is_first and weight ~= '' then redis.call('HSET', key, tenant, weight) end
+if is_first and weight == '' then redis.call('HDEL', key, tenant) end
+if is_first and weight .. where == '' then redis.call('HDEL', KEYS[1] .. 'tenant-starts', tenant) end
 
-local function strides_now()
-  local strides = {}
-  for i, queue in ipairs(queues) do strides[i] = fairness.stride_for(fairness.weights_at(queue, { tenant })[1]) end
-  return strides
+local function move_passes(queue, lists)
+  local own = where == '' and redis.call('HGET', KEYS[1] .. 'weights:' .. queue, tenant)
+  if own and weight == '' then redis.call('HDEL', KEYS[1] .. 'weights:' .. queue, tenant) end
+  local before, after = fairness.stride_for(own or old or old_general), nil
+  return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue, lists, function(list)
+    local fair_key = KEYS[1] .. 'fair:' .. queue .. ':' .. list
+    local pass = string.sub(list, -1) == '~' and redis.call('ZSCORE', fair_key, tenant)
+    if not pass then return end
+    has_tasks, after = true, after or fairness.stride_for(fairness.weights_at(queue, { tenant })[1])
+    if is_first and after == before or get_queue_settings(queue).unfair then return end
+    local first = redis.call('ZRANGE', fair_key, 0, 0, 'WITHSCORES')[2]
+    local rest = is_first and (pass - first) * (after / before) or math.min(pass - first, after)
+    redis.call('ZADD', fair_key, fairness.format_pass(first + rest), tenant)
+    fairness.update_index(queue, list)
+    steps_left = steps_left - 3
+  end)
 end
 
--- Returns whether the tenant had a weight there.
-local function write_weight()
-  local key = KEYS[1] .. (where == '' and 'tenants' or 'weights:' .. where)
-  if weight ~= '' then return redis.call('HSET', key, tenant, weight) == 0 end
-  if where == '' then
-    redis.call('HDEL', KEYS[1] .. 'tenant-starts', tenant)
-    for _, queue in ipairs(queues) do redis.call('HDEL', KEYS[1] .. 'weights:' .. queue, tenant) end
-  end
-  return redis.call('HDEL', key, tenant) == 1
-end
-
--- Adapts the tenant's pass. Returns whether it has tasks there.
-local function move_pass(queue, fair_list, factor)
-  local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
-  local pass = redis.call('ZSCORE', key, tenant)
-  if not pass then return false end
-  if factor == 1 or get_queue_settings(queue).unfair then return true end
-  local first = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
-  redis.call('ZADD', key, fairness.format_pass(first + (pass - first) * factor), tenant)
-  fairness.update_index(queue, fair_list)
-  return true
-end
-
-local before, known, has_tasks = strides_now(), write_weight(), false
-fairness.clear_cache()
-local after = strides_now()
-for i, queue in ipairs(queues) do
-  for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
-    if string.sub(list, -1) == '~' and move_pass(queue, list, after[i] / before[i]) then has_tasks = true end
-  end
-end
-if has_tasks or weight ~= '' then redis.call('HSETNX', KEYS[1] .. 'tenants', tenant, '1') end
+local stopped = where ~= '' and move_passes(where, state)
+  or where == '' and scan_members('SSCAN', KEYS[1] .. 'queues', state, move_passes)
+if has_tasks or weight ~= '' then redis.call('HSETNX', general_key, tenant, '1') end
 if where ~= '' and weight ~= '' then redis.call('SADD', KEYS[1] .. 'queues', where) end
-return known and 1 or 0
+return { is_first and old and 1 or 0, stopped and cjson.encode(state) or '' }

@@ -232,7 +232,7 @@ def slots_of(info: Mapping[str, Any]) -> int:
 
 
 def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterDelta:
-    """The growth of a queue's counters. Queues are not deleted, so a new one began at 0."""
+    """The growth of a queue's counters. A new one began at 0, also if it was removed before."""
     grown = {name: max(0, now.get(name, 0) - before.get(name, 0)) for name in COUNTERS}
     return CounterDelta(dict(grown))
 

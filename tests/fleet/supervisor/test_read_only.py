@@ -97,15 +97,15 @@ def test_a_claim_whose_reply_was_lost_is_repeated(shard: ShardClient) -> None:
     assert shard.claim(1, nonce="n").claims == first
 
 
-def test_waiting_workers_are_woken_afterwards(shard: ShardClient) -> None:
-    """Their wake-up markers were used up by claims that got nothing."""
+def test_a_refused_claim_is_repeated_every_second(shard: ShardClient) -> None:
+    """It has used up a wake-up marker, and the end of the mode does not walk the queues."""
     shard.enqueue_requests(task_requests(3))
     make_read_only(shard)
-    shard.execute("DEL", shard.key("marker:default:job"))
 
+    refused = shard.claim(3)
     assert shard.run(end_read_only(0))
 
-    assert shard.count_markers() == 3
+    assert (refused.next_due_ms, refused.is_held_back, refused.more) == (1000, True, False)
     assert len(shard.claim(3).claims) == 3
     shard.enqueue()
 

@@ -56,6 +56,19 @@ def delete_old_dead_letters(shard: ShardClient) -> tuple[Call[Any], Check]:
     return maintenance.cleanup(0, maintenance.ScanCursor(), dead_ms=60_000), check
 
 
+@case
+def remove_unused_queues(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeated call does not bring the queue back."""
+    shard.set_queue_options("old", paused=False)
+    shard.run(maintenance.remove_unused_queues(0, "find", ["old"], epoch=1))
+
+    def check(reply: Any) -> None:
+        assert reply == ({"old"}, b"")
+        assert shard.execute("EXISTS", shard.key("queue:old"), shard.key("queues")) == 0
+
+    return maintenance.remove_unused_queues(0, "remove", ["old"], epoch=1), check
+
+
 def drifted(shard: ShardClient) -> None:
     """A queue that is booked to hold three more than it does."""
     shard.enqueue()

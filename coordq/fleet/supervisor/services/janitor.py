@@ -1,19 +1,24 @@
-"""Deletes tasks, events and flows whose retention is over, a page at a time."""
+"""Deletes tasks, events and flows whose retention is over, and unused queues, a page at a time."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import ClassVar, Final
 
+from coordq.engine.call import chunks
+from coordq.engine.scan import run_pages
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
-from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
+from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup, remove_unused_queues
+from coordq.work.tasks.queues.stats import queue_names, read_workers
 
 LIMIT: Final = 200
 PAGE_PAUSE_S: Final = 0.1
 """Pause between two pages, so that Redis can serve others."""
 WALK_EVERY_S: Final = 60.0
+QUEUES_EVERY_S: Final = 600.0
+UNUSED_QUEUE_MS: Final = 86_400_000
 
 
 class Janitor(ShardService):
@@ -21,8 +26,9 @@ class Janitor(ShardService):
 
     name: ClassVar[str] = "janitor"
 
-    def __init__(self, settings: SupervisorSettings) -> None:
+    def __init__(self, settings: SupervisorSettings, unused_ms: int = UNUSED_QUEUE_MS) -> None:
         super().__init__()
+        self._unused_ms = unused_ms
         self._dead_ms = round(settings.dead_retention_s * 1000)
         self._events_ms = round(settings.event_retention_s * 1000)
         self._cursors: dict[int, ScanCursor] = {}
@@ -32,9 +38,27 @@ class Janitor(ShardService):
         self._cursors.clear()
 
     def loops(self, term: LeadershipTerm) -> list[Work]:
-        """For each shard one loop for tasks, and one for flows."""
+        """For each shard one loop for tasks, and one for flows; and one for queues."""
         flows = [partial(self._delete_flows, term, shard) for shard in range(term.shards)]
-        return [*super().loops(term), *flows]
+        return [*super().loops(term), *flows, partial(self.remove_queues, term)]
+
+    async def remove_queues(self, term: LeadershipTerm) -> float:
+        """Remove the queues that no worker serves, and that are unused on all shards."""
+        call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
+        workers, shards, removed = await read_workers(term.engine), range(term.shards), 0
+        served = {name for worker in workers for name in worker.info.get("queues", ())}
+        for names in chunks(
+            [one for one in await queue_names(term.engine) if one not in served], 100
+        ):
+            found = [(await term.run(call(shard, "find", names)))[0] for shard in shards]
+            unused = set.intersection(*found)
+            for shard in shards if unused else ():
+                await term.run(call(shard, "remove", unused))
+            removed += len(unused)
+        for shard in shards if removed else ():
+            await run_pages(term.engine, call(shard, "markers"))
+        self.counts.update(["queues"] * removed)
+        return QUEUES_EVERY_S
 
     async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
         """Delete a page of an expired flow."""

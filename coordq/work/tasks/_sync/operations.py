@@ -29,7 +29,7 @@ def wait_for_room(
     engine: Engine, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
 ) -> EnqueueResult:
     """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
-    if engine.shards > 1:
+    if engine.shards > 1 or request.template.on_full == "shed":
         return enqueue_one(engine, request, make_call)
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)

@@ -98,6 +98,8 @@ class ClaimResult:
     """For how long the task in the middle was ready; -1: not known."""
     permit_requests: Sequence[bytes] = ()
     """Tasks that need a permit before they are claimed: see lua/lib/shared_limits.lua."""
+    is_held_back: bool = False
+    """Whether tasks may be left that the claimant gets later: ask again after `next_due_ms`."""
 
 
 def join_routes(routes: Iterable[str]) -> str:
@@ -167,6 +169,7 @@ def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
         routes,
         waited_ms,
         requests or (),
+        more < 0,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,12 +14,12 @@ class ScanCursor:
     """Where the scan of a shard continues."""
 
     ended_offset: int = 0
-    queues_offset: int = 0
+    queues_position: bytes = b""
 
     @property
     def at_start(self) -> bool:
         """Whether the scan has come round: the next page would be the first."""
-        return not (self.ended_offset or self.queues_offset)
+        return not (self.ended_offset or self.queues_position)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,17 +55,29 @@ def cleanup(
 
     def read(reply: Any) -> TaskCleanupPage:
         dead, events, done, heads, done_at, queues_at = reply
-        return TaskCleanupPage(dead, events, done, heads, ScanCursor(done_at, int(queues_at)))
+        return TaskCleanupPage(dead, events, done, heads, ScanCursor(done_at, queues_at))
 
     args: tuple[Argument, ...] = (
         "" if epoch is None else epoch,
         dead_ms,
         events_ms,
         cursor.ended_offset,
-        cursor.queues_offset,
+        cursor.queues_position,
         limit,
     )
     return Call("tasks/cleanup", shard, args, read)
+
+
+def remove_unused_queues(
+    shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
+) -> Call[tuple[set[str], bytes]]:
+    """Find or remove those of up to 100 queues that are unused; see the script for the actions."""
+
+    def read(reply: Any) -> tuple[set[str], bytes]:
+        return {name.decode() for name in reply[0]}, reply[1]
+
+    args = (epoch, action, unused_ms, " ".join(names))
+    return Call("tasks/remove_unused_queues", shard, args, read)
 
 
 @dataclass(frozen=True, slots=True)

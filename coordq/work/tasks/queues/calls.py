@@ -151,15 +151,18 @@ def read_queue(
 
 def set_queue_options(
     shard: int, name: str, *, shards: int = 1, **settings: int | bool | None
-) -> Call[Queue]:
+) -> Call[tuple[Queue, bytes]]:
     """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
-    The reply is this shard's part of the queue. Raises InvalidOption, InvalidInput (invalid-name).
+    For `run_pages`; a page is this shard's part of the queue. Raises InvalidOption, InvalidInput.
     """
     check_name("queue", name)
     chosen = _checked(settings)
     args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
-    return Call("tasks/set_queue_options", shard, args, lambda flat: read_queue(name, flat, -1))
+    script = "tasks/set_queue_options"
+    return Call(
+        script, shard, (*args, ""), lambda reply: (read_queue(name, reply[0], -1), reply[1])
+    )
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:

@@ -72,7 +72,7 @@ async def read_workers(engine: AsyncEngine) -> list[WorkerView]:
     beats = await scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(await engine.execute(0, "TIME")) if beats else 0
     workers: list[WorkerView] = []
-    for names in chunks(sorted(beats), PAGE):
+    for names in chunks(sorted(beats), 20):  # an info lists all queues and tasks of its worker
         infos = await engine.execute(0, "MGET", *(keys.worker(root, name) for name in names))
         workers += [
             calls.read_worker(name, beats[name], info, now_ms)

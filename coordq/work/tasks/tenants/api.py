@@ -8,6 +8,7 @@ import builtins
 
 from coordq.base.names import check_name
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.scan import run_pages
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
@@ -23,17 +24,8 @@ class AsyncTenantsAPI(AsyncAPIBase):
     async def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
-            found: dict[str, TenantView] = {}
-            cursor, adds = "0", False
-            while True:
-                page = await self._engine.run(calls.list_tenants(shard, cursor, name=name))
-                for view in page.tenants:
-                    known = found.get(view.name) if adds else None
-                    found[view.name] = calls.add_parts(known, view) if known else view
-                cursor, adds = page.cursor, page.is_partial
-                if cursor == "0":
-                    break
-            parts += found.values()
+            for page in await run_pages(self._engine, calls.list_tenants(shard, name=name)):
+                parts += page
         return calls.merge_tenants(parts)
 
     async def get(self, name: str) -> TenantView:
@@ -48,8 +40,9 @@ class AsyncTenantsAPI(AsyncAPIBase):
         queue: sets it for this queue only. The tenant need not have had a task yet.
         Raises InvalidInput (invalid-limit, invalid-name).
         """
+        weight = calls.check_weight(weight)
         for shard in range(self._shards):
-            await self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
+            await run_pages(self._engine, calls.set_tenant_weight(shard, name, weight, queue=queue))
         return await self.get(name)
 
     async def delete(self, name: str, *, queue: str = "") -> None:
@@ -60,7 +53,8 @@ class AsyncTenantsAPI(AsyncAPIBase):
         """
         known = False
         for shard in range(self._shards):
-            known |= await self._engine.run(calls.delete_tenant(shard, name, queue=queue))
+            call = calls.set_tenant_weight(shard, name, None, queue=queue)
+            known |= any(await run_pages(self._engine, call))
         if not known and queue:
             raise NotFound(
                 f"Tenant {name!r} has no weight of its own at queue {queue!r}. "

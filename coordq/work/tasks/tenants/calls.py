@@ -32,20 +32,6 @@ class TenantView(JSONFields):
     """Weights that differ in single queues."""
 
 
-@dataclass(frozen=True, slots=True)
-class TenantPage:
-    """A page of a shard's tenants."""
-
-    tenants: tuple[TenantView, ...]
-    cursor: str
-    """Where the next page begins; "0": there is none."""
-
-    @property
-    def is_partial(self) -> bool:
-        """Whether the next page has further queues of the same tenants, which must be added."""
-        return " " in self.cursor
-
-
 def check_weight(weight: object) -> float:
     """Return `weight` if it is allowed. Raises InvalidInput (invalid-limit) if not."""
     if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
@@ -57,8 +43,8 @@ def check_weight(weight: object) -> float:
     return float(weight)
 
 
-def _read(reply: Any) -> TenantPage:
-    cursor, *values = reply
+def _read(reply: Any) -> tuple[list[TenantView], bytes]:
+    values, position = reply
     rows = zip(*(values[at::5] for at in range(5)), strict=True)
     found = (
         TenantView(
@@ -73,50 +59,33 @@ def _read(reply: Any) -> TenantPage:
         )
         for name, weight, served, backlog, queue_weights in rows
     )
-    return TenantPage(tuple(found), cursor.decode())
+    return list(found), position
 
 
-def list_tenants(shard: int, cursor: str = "0", *, name: str = "") -> Call[TenantPage]:
-    """List some tenants of a shard, or only `name`, with their backlogs in some queues."""
-    return Call("tasks/list_tenants", shard, (cursor, name), _read)
+def list_tenants(shard: int, *, name: str = "") -> Call[tuple[list[TenantView], bytes]]:
+    """List the tenants of a shard, or only `name`. For `run_pages`: the pages must be merged."""
+    return Call("tasks/list_tenants", shard, (name, ""), _read)
 
 
-def set_tenant_weight(shard: int, name: str, weight: float, *, queue: str = "") -> Call[bool]:
-    """Set a tenant's weight on a shard, in one queue or in all. It takes effect at once.
+def set_tenant_weight(
+    shard: int, name: str, weight: float | None, *, queue: str = ""
+) -> Call[tuple[int, bytes]]:
+    """Set a tenant's weight on a shard, in one queue or in all; for `run_pages`.
 
-    The reply is whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
+    None deletes it, and without a queue also the tenant's count; its tasks stay. The first page is
+    1 if it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
     """
-    args = (check_name("tenant", name), repr(check_weight(weight)), _check_queue(queue))
-    return Call("tasks/set_tenant_weight", shard, args, bool)
-
-
-def delete_tenant(shard: int, name: str, *, queue: str = "") -> Call[bool]:
-    """Delete a tenant's weight and count on a shard. Its tasks stay.
-
-    queue: delete only the weight in this queue. The reply is whether there was anything to delete.
-    """
-    return Call(
-        "tasks/set_tenant_weight",
-        shard,
-        (check_name("tenant", name), "", _check_queue(queue)),
-        bool,
-    )
-
-
-def _check_queue(queue: str) -> str:
-    return check_name("queue", queue) if queue else ""
+    text = "" if weight is None else repr(check_weight(weight))
+    args = (check_name("tenant", name), text, check_name("queue", queue) if queue else "", "")
+    return Call("tasks/set_tenant_weight", shard, args, tuple)
 
 
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:
-    """Combine what the shards know of each tenant, sorted by name."""
+    """Combine what the shards and their pages know of each tenant, sorted by name."""
     merged: dict[str, TenantView] = {}
     for part in parts:
-        known = merged.get(part.name)
-        merged[part.name] = part if known is None else add_parts(known, part)
+        known = merged.setdefault(part.name, replace(part, started=0, backlog=0))
+        started, backlog = known.started + part.started, known.backlog + part.backlog
+        queues = {**part.queues, **known.queues}
+        merged[part.name] = replace(known, started=started, backlog=backlog, queues=queues)
     return [merged[name] for name in sorted(merged)]
-
-
-def add_parts(known: TenantView, part: TenantView) -> TenantView:
-    """Add what another shard, or a further page, knows of a tenant."""
-    started, backlog = known.started + part.started, known.backlog + part.backlog
-    return replace(known, started=started, backlog=backlog, queues={**part.queues, **known.queues})

@@ -13,6 +13,8 @@ from coordq.work.tasks.calls.claim import can_serve, join_routes
 DEFAULT_QUEUE: Final = "default"
 ANY_ROUTE: Final = "*"
 """Wakes all children of a queue when a requirement is new to it."""
+QUEUES_MAX, ROUTES_MAX, PAIRS_MAX = 100, 250, 2000
+"""How many queues, routes and pairs of both one call may name; see `queue_window`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,27 +41,27 @@ class ClaimFilter:
         code_version: str = "",
     ) -> None:
         self._agents = tuple(agents)
-        self._queues = tuple(queues)
+        self.weights = dict(queues)
+        self._places = {name: place for place, name in enumerate(self.weights)}
         self._strict = len({weight for _, weight in queues}) < 2  # noqa: PLR2004 - all the same
         self._fixed_order = " ".join(name for name, _ in queues)
         self._rng = rng
         self._tasks = sorted({name for agent in agents for name in agent.names})
         if code_version:
             self._tasks.append(f"#{code_version}")  # sorts before every name
-        self._requirements: list[str] = []
-        self.routes_version = 0
-        self.routes = join_routes(self._tasks)
+        self.update_routes((), version=0)
 
     @property
     def queue_order(self) -> str:
         """The queues in order of preference, for one claim."""
+        return self._fixed_order if self._strict else " ".join(self.order(self.weights))
+
+    def order(self, queues: Iterable[str]) -> list[str]:
+        """Some of the queues, in order of preference."""
         if self._strict:
-            return self._fixed_order
+            return sorted(queues, key=self._places.__getitem__)
         # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
-        drawn = sorted(
-            self._queues, key=lambda queue: self._rng.random() ** (1 / queue[1]), reverse=True
-        )
-        return " ".join(name for name, _ in drawn)
+        return sorted(queues, key=lambda name: -(self._rng.random() ** (1 / self.weights[name])))
 
     def update_routes(self, routes: Iterable[str], *, version: int) -> None:
         """Take over the routes with requirements that exist on the shard."""
@@ -73,6 +75,8 @@ class ClaimFilter:
             )
         )
         self.routes = join_routes(self._tasks + self._requirements)
+        queues, amount = len(self.weights), len(self._tasks) + len(self._requirements)
+        self.is_wide = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
 
     def routes_without(self, names: Collection[str]) -> str:
         """`routes`, without those of tasks with these names."""
@@ -83,10 +87,10 @@ class ClaimFilter:
         return [route for route in routes if route.partition("@")[0] not in names]
 
     def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
-        """The keys to block on while nothing is ready: their entries wake this child."""
+        """The keys to block on while nothing is ready: their entries wake a child, if not wide."""
         return [
             keys.marker(root, queue, route)
-            for queue, _ in self._queues
+            for queue in (() if self.is_wide else self.weights)
             for route in (*self._routes_without(without), ANY_ROUTE)
         ]
 

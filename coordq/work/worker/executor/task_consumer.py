@@ -26,13 +26,15 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
-from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, read_route
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim
 from coordq.work.tasks.calls.finish import OUTCOMES_MAX, FinishResult, TaskOutcome, finish
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
 from coordq.work.tasks.stored_error import error_body
 from coordq.work.worker.executor.claim_filter import ClaimFilter
+from coordq.work.worker.executor.queue_window import QueueWindow
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.recycling import RecyclingLimits
@@ -93,6 +95,7 @@ class TaskConsumer:
         self._slots = context.slots
         self._claim_filter = claim_filter
         self._root = keys.root(context.engine.namespace, shard)
+        self._window = QueueWindow(self._root, claim_filter)
         self._open = True
         self._calling = False
         self._refusals = RefusalBackoff(_log)
@@ -157,7 +160,7 @@ class TaskConsumer:
             name,
             str(self._nonce),
             want,
-            claim_filter.queue_order,
+            "" if claim_filter.is_wide else claim_filter.queue_order,
             claim_filter.routes_without(self._slots.saturated_names()),
             self._context.lease_ms,
         )
@@ -193,7 +196,8 @@ class TaskConsumer:
             return True
         self._calling = True
         try:
-            claimed = await connection.run(claim(self.shard, self._claim_request("a", reserved)))
+            request = await self._window.narrow(connection, self._claim_request("a", reserved))
+            claimed = await connection.run(claim(self.shard, request))
         finally:
             self._calling = False
             self._slots.release(reserved)
@@ -204,10 +208,16 @@ class TaskConsumer:
                 await self._claim_with_permits(connection, "a", claimed)
             finally:
                 self._calling = False
-        if claimed.routes_version != self._claim_filter.routes_version:
-            await self._update_routes(connection, claimed.routes_version)
-            return True
-        return claimed.more
+        return await self._has_more_to_try(request, claimed) or claimed.more
+
+    async def _has_more_to_try(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
+        """Whether there are new routes, or queues with tasks, that the request did not name."""
+        if claimed.routes_version == self._claim_filter.routes_version:
+            return self._claim_filter.is_wide and self._window.note(request, claimed)
+        members = await scan_set(self._context.engine, self.shard, keys.routes(self._root))
+        routes = (member.partition(" ")[2] for member in members)
+        self._claim_filter.update_routes(routes, version=claimed.routes_version)
+        return True
 
     async def _claim_with_permits(
         self, connection: DedicatedConnection, suffix: str, first: ClaimResult
@@ -239,17 +249,15 @@ class TaskConsumer:
             _log.warning("limited tasks wait for shard 0: %s", str(error) or "it does not answer")
             return refuse_all(requests)
 
-    async def _update_routes(self, connection: DedicatedConnection, version: int) -> None:
-        members = await connection.execute("SMEMBERS", keys.routes(self._root))
-        self._claim_filter.update_routes(map(read_route, members), version=version)
-
     async def _block(self, connection: DedicatedConnection) -> None:
         """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
-        if self._open:
-            saturated = self._slots.saturated_names()
+        saturated = self._slots.saturated_names()
+        most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
+        timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
+        if self._open and self._claim_filter.is_wide:
+            await self._window.wait(connection, timeout_s)
+        elif self._open:
             wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
-            most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
-            timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
             await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
 
     # -- delayed tasks and probes --------------------------------------------------------------
@@ -327,28 +335,36 @@ class TaskConsumer:
         refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
         want = self._claims_wanted(refill + extra + min(0, self._slots.free))
         self._claim_requested = False
-        finished = None
+        finished = request = None
         try:
+            if want:
+                request = await self._window.narrow(connection, self._claim_request(suffix, want))
             if batch or want:
-                request = self._claim_request(suffix, want) if want else None
                 finished = await self._commit(connection, batch, request)
         finally:
             self._slots.release(extra)
         self._free_slots(batch, finished)
-        claims = self._start_claimed(finished.claimed) if finished is not None and want else -1
-        if finished is not None and want:
-            if finished.claimed.permit_requests:
-                await self._claim_with_permits(connection, suffix, finished.claimed)
-                claims += len(finished.claimed.permit_requests)
-            version = finished.claimed.routes_version
-            if version != self._claim_filter.routes_version:
-                await self._update_routes(connection, version)
+        claims = -1
+        if finished is not None and request:
+            claims = await self._follow_up(connection, request, finished.claimed)
         self._slots.update_waiters()
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
         if is_sharded and not want:
             await self._wake_claim_loop(connection)
+
+    async def _follow_up(
+        self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult
+    ) -> int:
+        """Start the tasks that a commit has claimed. Returns 0 only if nothing is left to claim."""
+        claims = self._start_claimed(claimed) + len(claimed.permit_requests)
+        if claimed.permit_requests:
+            await self._claim_with_permits(connection, request.claimant.rpartition(":")[2], claimed)
+        has_more = await self._has_more_to_try(request, claimed)
+        if has_more and self._slots.free > 0:
+            self._request_claim()
+        return claims + has_more
 
     def _end_turn(self) -> bool:
         """Whether the next free slots go to other shards, which a busy one would starve."""

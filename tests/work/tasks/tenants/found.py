@@ -10,6 +10,6 @@ from tests.work.shard_client import ShardClient
 
 def find_tenant(shard: ShardClient, name: str) -> Any:
     """The tenant's `TenantView`, or None."""
-    page = shard.run(calls.list_tenants(0, name=name))
-    assert page.cursor == "0"
-    return page.tenants[0] if page.tenants else None
+    tenants, position = shard.run(calls.list_tenants(0, name=name))
+    assert not position
+    return tenants[0] if tenants else None

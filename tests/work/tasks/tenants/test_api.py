@@ -99,9 +99,9 @@ def test_many_queues_are_added_up_over_several_calls(client: coordq.Client) -> N
     for queue in queues[::50]:
         client.tenants.set_weight("acme", 2, queue=queue)
 
-    first_page = client.engine.run(list_tenants(0))
+    first_page, _ = client.engine.run(list_tenants(0))
 
-    assert sum(view.backlog for view in first_page.tenants) < 150
+    assert sum(view.backlog for view in first_page) < 150
     acme = TenantView("acme", 1, started=0, backlog=300, queues=dict.fromkeys(queues[::50], 2))
     assert client.tenants.list() == [acme, TenantView("globex", 1, started=0, backlog=1)]
     assert client.tenants.get("acme") == acme

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from coordq.engine._sync.scan import run_pages
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.tenants import calls
@@ -16,7 +17,7 @@ from tests.work.tasks.listed import listed
 from tests.work.tasks.tenants.found import find_tenant
 from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 
-BAD_WEIGHTS = [0, -1, 0.0009, 1001, float("nan"), float("inf"), True, "3", None]
+BAD_WEIGHTS = [0, -1, 0.0009, 1001, float("nan"), float("inf"), True, "3"]
 BAD_NAMES = ["", " ", "a b", "a~b", "~", "ü", "-a", "a\nb", "x" * 101, 7]
 
 
@@ -31,10 +32,10 @@ def test_a_tenant_has_weight_count_and_backlog(shard: ShardClient) -> None:
     enqueue_for(shard, "a", 2, priority="low")
     shard.claim(2)
 
-    page = shard.run(calls.list_tenants(0))
+    tenants, _ = shard.run(calls.list_tenants(0))
 
-    assert page.tenants == (calls.TenantView("a", 2, started=2, backlog=7),)
-    assert find_tenant(shard, "a") == page.tenants[0]
+    assert tenants == [calls.TenantView("a", 2, started=2, backlog=7)]
+    assert find_tenant(shard, "a") == tenants[0]
     assert find_tenant(shard, "nobody") is None
 
 
@@ -42,16 +43,11 @@ def test_a_thousand_tenants_are_listed_page_by_page(shard: ShardClient) -> None:
     """None is missing."""
     for number in range(1000):
         shard.execute("HSET", shard.key("tenants"), f"t{number}", "1")
-    found: set[str] = set()
-    cursor, pages = "0", 0
 
-    while pages == 0 or cursor != "0":
-        page = shard.run(calls.list_tenants(0, cursor))
-        found |= {view.name for view in page.tenants}
-        cursor, pages = page.cursor, pages + 1
+    pages = run_pages(shard.engine, calls.list_tenants(0))
 
-    assert len(found) == 1000
-    assert pages > 1
+    assert len({view.name for page in pages for view in page}) == 1000
+    assert len(pages) > 1
 
 
 def test_a_deleted_tenant_has_the_default_weight(shard: ShardClient) -> None:
@@ -60,13 +56,13 @@ def test_a_deleted_tenant_has_the_default_weight(shard: ShardClient) -> None:
     enqueue_for(shard, "a", 3)
     shard.claim_only()
 
-    assert shard.run(calls.delete_tenant(0, "a"))
+    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
     assert find_tenant(shard, "a") == calls.TenantView("a", 1, started=0, backlog=2)
 
     shard.claim(2)
-    assert shard.run(calls.delete_tenant(0, "a"))
+    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
     assert find_tenant(shard, "a") is None
-    assert not shard.run(calls.delete_tenant(0, "a"))
+    assert not shard.run(calls.set_tenant_weight(0, "a", None))[0]
 
 
 def test_ready_tasks_of_all_tenants_are_listed(shard: ShardClient) -> None:
@@ -134,12 +130,12 @@ def test_a_weight_for_a_queue_takes_effect_at_once(shard: ShardClient) -> None:
     first, second = passes("mail")
     before = passes("default")
 
-    assert not shard.run(calls.set_tenant_weight(0, "b", 4, queue="mail"))
+    assert not shard.run(calls.set_tenant_weight(0, "b", 4, queue="mail"))[0]
     assert passes("mail") == [first, first + (second - first) / 4]
     set_weights(shard, b=100)
     assert passes("mail") == [first, first + (second - first) / 4]
     assert passes("default") == [before[0], before[0] + (before[1] - before[0]) / 100]
-    assert shard.run(calls.delete_tenant(0, "b", queue="mail"))
+    assert shard.run(calls.set_tenant_weight(0, "b", None, queue="mail"))[0]
     assert passes("mail") == [first, first + (second - first) / 100]
 
 
@@ -148,7 +144,7 @@ def test_deleting_a_tenant_deletes_all_its_weights(shard: ShardClient) -> None:
     shard.run(calls.set_tenant_weight(0, "a", 5, queue="mail"))
     assert find_tenant(shard, "a") == calls.TenantView("a", 1, 0, 0, {"mail": 5})
 
-    assert shard.run(calls.delete_tenant(0, "a"))
+    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
 
     assert find_tenant(shard, "a") is None
     assert shard.execute("EXISTS", shard.key("weights:mail")) == 0
@@ -172,7 +168,7 @@ def test_an_invalid_tenant_is_refused(name: Any) -> None:
     for attempt in (
         lambda: DEFAULTS.merge(tenant=name),
         lambda: calls.set_tenant_weight(0, name, 1),
-        lambda: calls.delete_tenant(0, name),
+        lambda: calls.set_tenant_weight(0, name, None),
     ):
         with raises_code("invalid-name") as caught:
             attempt()

@@ -10,6 +10,7 @@ from coordq.base.number_validation import whole
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine._sync.scan import run_pages
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
@@ -22,7 +23,7 @@ NAMED_MAX: Final = 20
 
 
 class QueuesAPI(APIBase):
-    """The queues of a namespace. A queue exists from its first task or setting on."""
+    """The queues of a namespace. One exists from its first task or setting, until unused."""
 
     def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
@@ -66,7 +67,7 @@ class QueuesAPI(APIBase):
         """
         shards = self._shards
         each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
-        return calls.merge_queues([self._engine.run(call) for call in each])
+        return calls.merge_queues([(run_pages(self._engine, call))[-1] for call in each])
 
     def resume(self, name: str) -> Queue:
         """Ends a pause."""

@@ -71,7 +71,7 @@ def read_workers(engine: Engine) -> list[WorkerView]:
     beats = scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(engine.execute(0, "TIME")) if beats else 0
     workers: list[WorkerView] = []
-    for names in chunks(sorted(beats), PAGE):
+    for names in chunks(sorted(beats), 20):  # an info lists all queues and tasks of its worker
         infos = engine.execute(0, "MGET", *(keys.worker(root, name) for name in names))
         workers += [
             calls.read_worker(name, beats[name], info, now_ms)

@@ -55,11 +55,13 @@ def enqueue_one(
     result = engine.run(make_call(request))
     while result.no_room:
         mode = None
-        if full := find_room(engine, [request]):
+        if engine.shards > 1 and (full := find_room(engine, [request])):
             if template.on_full == "shed":
                 too_large = 0 < full.max_bytes < size_of(request)
                 if too_large or not shed_for(engine, request):
                     mode = "shed-now"
+                elif full.tasks > full.max_backlog > 0 == full.max_bytes:
+                    mode = "force"  # above its bound a queue only has to stay as large as it is
             elif template.on_full == "reject" or monotonic() >= deadline:
                 raise full_error(full, template.spec.queue)
             else:
@@ -131,9 +133,10 @@ def shed_for(engine: Engine, request: TaskRequest) -> bool:
     """Shed one less urgent task, if possible on the shard of this one. False: there is none."""
     args = (*request.template.group_args[1:3], new_id())
     for step in range(engine.shards):
-        if engine.run(
-            Call("shards/shed_task", (shard_of(request.id) + step) % engine.shards, args, bool)
-        ):
+        call = Call("shards/shed_task", (shard_of(request.id) + step) % engine.shards, args, int)
+        while (answer := engine.run(call)) < 0:
+            pass
+        if answer:
             return True
     return False
 

@@ -1,0 +1,65 @@
+--[[
+tasks/remove_unused_queues: finds queues that have been empty and unused for some time, or removes them.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  action    find | remove | markers: delete the markers of queues that were removed, a page a call
+ARGV[3]  unused_ms for how long nothing must have happened in a queue
+ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the position, "" to begin
+
+Returns  {{queue, ...}, position}
+         queue     is unused on this shard, or unknown to it
+         position  for markers: where to go on; "" at the end
+
+The field `unused` of queue:<name> is "<since_ms> <sum of its totals>". It is written anew when the sum has changed. Dead
+letters have no index by queue, so a queue in which a task has failed stays while any dead letter from before that
+moment is left. The caller removes a queue only if all shards have found it, so that its totals never fall in part.
+]]
+--- @include lib/clock
+--- @include lib/epoch
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
+
+local function is_unused(name)
+  local key, total = KEYS[1] .. 'queue:' .. name, 0
+  local values = redis.pcall('HMGET', key, 'settings', 'unused', 'failed', 'enqueued', 'succeeded', 'cancelled',
+    'waiting', 'scheduled', 'ready', 'running', 'suspended')
+  if values.err or values[1] and values[1] ~= '0 0 0 0 0' then return false end
+  for i = 3, #values do
+    if i > 6 and values[i] and values[i] ~= '0' then return false end
+    total = total + (tonumber(values[i] or 0) or 0)
+  end
+  if redis.call('EXISTS', KEYS[1] .. 'weights:' .. name) == 1 then return false end
+  if redis.call('SISMEMBER', KEYS[1] .. 'queues', name) == 0 then return true end
+  local since = string.match(values[2] or '', string.format('^(%%d+) %.0f$', total))
+  if not since then redis.call('HSET', key, 'unused', string.format('%.0f %.0f', now, total)) end
+  return since and now - since >= tonumber(ARGV[3])
+    and not (values[3] and redis.call('ZCOUNT', KEYS[1] .. 'dead', '-inf', since) > 0)
+end
+
+-- Names of queues and routes may contain colons, so every beginning of `rest` can be the queue.
+local function has_queue(rest)
+  for at in string.gmatch(rest, '():') do
+    if redis.call('SISMEMBER', KEYS[1] .. 'queues', string.sub(rest, 1, at - 1)) == 1 then return true end
+  end
+end
+
+if ARGV[2] == 'markers' then
+  local prefix = KEYS[1] .. 'marker:'
+  local page = redis.call('SCAN', ARGV[4] == '' and '0' or ARGV[4], 'MATCH', prefix .. '*', 'COUNT', '250')
+  for _, key in ipairs(page[2]) do
+    if not has_queue(string.sub(key, #prefix + 1)) then redis.call('UNLINK', key) end
+  end
+  return { {}, page[1] == '0' and '' or page[1] }
+end
+local unused = {}
+for name in string.gmatch(ARGV[4], '[^ ]+') do
+  if is_unused(name) then unused[#unused + 1] = name end
+end
+for _, name in ipairs(ARGV[2] == 'remove' and unused or {}) do
+  redis.call('SREM', KEYS[1] .. 'queues', name)
+  redis.call('UNLINK', KEYS[1] .. 'queue:' .. name)
+end
+return { unused, '' }
