@@ -49,7 +49,7 @@ def queue(root: str, queue: str) -> str:
 
 
 def queues(root: str) -> str:
-    """Names of all queues ever used: SET."""
+    """Names of all queues, until they are removed as unused: SET."""
     return f"{root}queues"
 
 

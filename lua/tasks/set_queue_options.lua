@@ -25,20 +25,21 @@ lib/paged_scan, so that any later call completes it.
 --- @include lib/ready_lists
 --- @include lib/ready_index
 --- @include lib/paged_scan
-local name, given = ARGV[1], ARGV[9] == '' and ARGV or { '', '', '', '', '', '', '' }
+local name = ARGV[1]
+local function given(at) return ARGV[9] == '' and ARGV[at] or '' end
 local key = KEYS[1] .. 'queue:' .. name
 local before = get_queue_settings(name)
 local values = { before.paused and 1 or 0, before.strict and 1 or 0, before.high, before.low, before.max_bytes }
 for i = 1, 5 do
-  if given[i + 1] ~= '' then values[i] = given[i + 1] end
+  if given(i + 1) ~= '' then values[i] = given(i + 1) end
   values[i] = string.format('%.0f', values[i])
 end
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', key)
-local unfair = given[7] == '' and before.unfair or given[7] == '0'
+local unfair = given(7) == '' and before.unfair or given(7) == '0'
 redis.call('HSET', key, 'settings', table.concat(values, ' ') .. (unfair and ' 1' or ''))
 redis.call('SADD', KEYS[1] .. 'queues', name)
-if ARGV[8] ~= '1' and given[4] .. given[6] ~= '' then -- the next producer divides the new bounds
+if ARGV[8] ~= '1' and given(4) .. given(6) ~= '' then -- the next producer divides the new bounds
   set_share(name, (get_share(name) or { version = 0 }).version + 1, 0, 0, 0)
 end
 settings_cache = {}

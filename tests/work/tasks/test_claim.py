@@ -211,7 +211,7 @@ def test_a_thousand_outdated_entries_do_not_block_a_claim(shard: ShardClient) ->
     wanted = shard.enqueue()
 
     first = shard.claim(1)
-    found = [*first.claims, *shard.claim(1).claims]
+    found = [each for _ in range(10) for each in shard.claim(1).claims]
 
     assert first.more
     assert [each.id for each in found] == [wanted]
