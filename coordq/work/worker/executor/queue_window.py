@@ -86,8 +86,15 @@ class QueueWindow:
         self._positions, self._served = {key.encode(): start for key in streams}, served
 
     async def _read(self, connection: DedicatedConnection, block_s: float = 0) -> None:
-        block = ("BLOCK", int(block_s * 1000) + 1) if block_s else ()
-        words = ("COUNT", PAGE, *block, "STREAMS", *self._positions, *self._positions.values())
+        block = (b"BLOCK", b"%d" % (block_s * 1000 + 1)) if block_s else ()
+        words = (
+            b"COUNT",
+            b"%d" % PAGE,
+            *block,
+            b"STREAMS",
+            *self._positions,
+            *self._positions.values(),
+        )
         for key, entries in await connection.execute("XREAD", *words, timeout_s=block_s) or ():
             self._positions[key] = entries[-1][0]
             names = (found[1].decode() for _, one in entries if (found := _QUEUE.match(one[1])))
