@@ -82,6 +82,7 @@ def main() -> int:
         replace_data(server, sizes)
         processes.write("agent.py", AGENT)
         processes.worker("steady", f"{server.url}?ns=steady", "agent.py")
+        other.submit(sleep, 0).result()  # its start is not measured
         alone = asyncio.run(p99_ms(server.url, other.submit(sleep, 3 * seconds)))
         figures = [Figure("p99 alone, ms", alone)]
         for name, large in cases:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -31,7 +30,7 @@ durable = coordq.Agent("durable")
 async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -> None:
     """Uses all that a task can store and wait for."""
     for at in range(amount // 2 if child == "echo" else 0):
-        await ctx.step(f"step-{at}", lambda at=at: f"{at}{value}")  # type: ignore[misc]
+        await ctx.step(f"step-{at}", str, f"{at}{value}")
         ctx.log(value[:8000])
         ctx.progress(at, amount)
         await ctx.emit(value[:60_000])
@@ -113,21 +112,12 @@ async def durable_task(w: World) -> None:
 @with_values
 async def lost_workers(w: World) -> None:
     """Claims of workers that stop or die."""
-    holder, started = coordq.Agent("holder"), threading.Semaphore(0)
-
-    @holder.task
-    async def hold(value: str) -> None:  # noqa: ARG001 - only carried
-        started.release()
-        await asyncio.Event().wait()
-
-    await w.client.tasks.enqueue_many(w.items("hold"), queue=w.name)
-    options: Any = {"queues": [w.name], "concurrency": len(w.batch), "drain_timeout": 0}
-    async with InProcessWorker(w.client, holder, **options):
-        await asyncio.to_thread(all, (started.acquire(timeout=60) for _ in w.batch))
-    claims = await w.claim(f"{w.name}/0.0:a")
+    claims = await w.claim(me := f"{w.name}/0.0:a")
     request = heartbeat.HeartbeatRequest(w.name, tuple(one.key for one in claims), b"{}")
     await w.run(heartbeat.heartbeat(0, request))
     await w.run(start_suspect(claims[0].key))
+    await w.run(heartbeat.release(0, [one.key for one in claims], claimants=[me]))
+    await w.claim(me)
     page = await w.run(heartbeat.release_worker_claims(0, w.name))
     while page.cursor:
         page = await w.run(heartbeat.release_worker_claims(0, w.name, cursor=page.cursor))
