@@ -4,21 +4,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, Call, T
-
-
-async def run_pages(engine: AsyncEngine, call: Call[tuple[T, bytes]]) -> list[T]:
-    """Repeats a call, with the position that it returns as last argument, until that is empty."""
-    pages = []
-    while True:
-        page, position = await engine.run(call)
-        pages.append(page)
-        if not position:
-            return pages
-        call = replace(call, args=(*call.args[:-1], position))
+from coordq.engine.call import PAGE
 
 
 async def scan_set(engine: AsyncEngine, shard: int, key: str) -> set[str]:

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  tenant    only this one; "" for all
 ARGV[2]  position  "" to begin, then what the page before returned
 
-Returns  {{tenant, weight, started, backlog, weights, ...}, position}
+Returns  {position, {tenant, weight, started, backlog, weights, ...}}
          started   tasks started since it was first seen
          backlog   entries in its ready lists, including outdated ones
          weights   {queue, weight, ...} where another weight counts
@@ -48,7 +48,7 @@ local function add_queue(queue, inner)
   end)
 end
 
-if redis.call('EXISTS', KEYS[1] .. 'tenants') == 0 then return { {}, '' } end
+if redis.call('EXISTS', KEYS[1] .. 'tenants') == 0 then return { '', {} } end
 local stopped = scan_tenants('HSCAN', KEYS[1] .. 'tenants', state.tenants, function(tenant)
   row_of(tenant).started = redis.call('HGET', KEYS[1] .. 'tenant-starts', tenant) or '0'
 end) or scan_members('SSCAN', KEYS[1] .. 'queues', state.queues, add_queue)
@@ -60,4 +60,4 @@ for tenant, row in pairs(rows) do
     reply[at + 4], reply[at + 5] = row.backlog, row.weights
   end
 end
-return { reply, stopped and cjson.encode(state) or '' }
+return { stopped and cjson.encode(state) or '', reply }

@@ -8,7 +8,7 @@ ARGV[2]  action    find | remove | markers: delete the markers of queues that we
 ARGV[3]  unused_ms for how long nothing must have happened in a queue
 ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the position, "" to begin
 
-Returns  {{queue, ...}, position}
+Returns  {position, {queue, ...}}
          queue     is unused on this shard, or unknown to it
          position  for markers: where to go on; "" at the end
 
@@ -52,7 +52,7 @@ if ARGV[2] == 'markers' then
   for _, key in ipairs(page[2]) do
     if not has_queue(string.sub(key, #prefix + 1)) then redis.call('UNLINK', key) end
   end
-  return { {}, page[1] == '0' and '' or page[1] }
+  return { page[1] == '0' and '' or page[1], {} }
 end
 local unused = {}
 for name in string.gmatch(ARGV[4], '[^ ]+') do
@@ -62,4 +62,4 @@ for _, name in ipairs(ARGV[2] == 'remove' and unused or {}) do
   redis.call('SREM', KEYS[1] .. 'queues', name)
   redis.call('UNLINK', KEYS[1] .. 'queue:' .. name)
 end
-return { unused, '' }
+return { '', unused }

@@ -13,7 +13,7 @@ ARGV[7]  fair      1 or 0: whether tenants take turns, or the oldest task is nex
 ARGV[8]  shards    how many the namespace has
 ARGV[9]  position  "" to begin; then what the call before returned, and the other settings are ignored
 
-Returns  {{field, value, ...}, position}  the queue as it is now; the position is "" when nothing is left to do
+Returns  {position, {field, value, ...}}  the queue as it is now, once the position is ""
 
 A new order is applied to the ready lists a page a call. The field `reorder` holds the state of that walk, see
 lib/paged_scan, so that any later call completes it.
@@ -63,4 +63,4 @@ if not settings.paused and ARGV[9] == '' then
   if #lists == LISTS_MAX then add_markers(name, '*', 400) end -- every worker of the queue waits for these too
 end
 wake_producers(name, settings)
-return { redis.call('HGETALL', key), stopped and 'more' or '' }
+return { stopped and 'more' or '', stopped and {} or redis.call('HGETALL', key) }

@@ -9,7 +9,7 @@ ARGV[2]  weight    WEIGHT_MIN to WEIGHT_MAX; "" deletes it: then the general wei
 ARGV[3]  queue     where it counts, in place of the general weight; "" for the general one
 ARGV[4]  position  "" to begin, then what the page before returned
 
-Returns  {known, position}
+Returns  {position, known}
          known     1 when the tenant had a weight there, else 0
          position  "" after the last page
 
@@ -54,4 +54,4 @@ local stopped = where ~= '' and move_passes(where, state)
   or where == '' and scan_members('SSCAN', KEYS[1] .. 'queues', state, move_passes)
 if has_tasks or weight ~= '' then redis.call('HSETNX', general_key, tenant, '1') end
 if where ~= '' and weight ~= '' then redis.call('SADD', KEYS[1] .. 'queues', where) end
-return { is_first and old and 1 or 0, stopped and cjson.encode(state) or '' }
+return { stopped and cjson.encode(state) or '', is_first and old and 1 or 0 }

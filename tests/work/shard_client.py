@@ -13,7 +13,6 @@ from typing import Any
 
 from coordq.base.ids import new_id
 from coordq.engine import keys
-from coordq.engine._sync.scan import run_pages
 from coordq.engine.call import Argument, Call
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.calls import cancel, claim, finish, queries
@@ -188,7 +187,7 @@ class ShardClient:
 
     def set_queue_options(self, name: str = "default", **settings: int | bool) -> Queue:
         """Change settings of a queue."""
-        return run_pages(self.engine, queue.set_queue_options(self.shard, name, **settings))[-1]
+        return self.engine.run(queue.set_queue_options(self.shard, name, **settings))
 
     def purge(self, name: str = "default", limit: int = 500) -> tuple[int, bool]:
         """Cancel waiting tasks. Returns how many, and whether to call again."""

@@ -3,21 +3,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from coordq.engine.call import PAGE, Call, T
+from coordq.engine.call import PAGE
 from coordq.engine.sync_engine import Engine
-
-
-def run_pages(engine: Engine, call: Call[tuple[T, bytes]]) -> list[T]:
-    """Repeats a call, with the position that it returns as last argument, until that is empty."""
-    pages = []
-    while True:
-        page, position = engine.run(call)
-        pages.append(page)
-        if not position:
-            return pages
-        call = replace(call, args=(*call.args[:-1], position))
 
 
 def scan_set(engine: Engine, shard: int, key: str) -> set[str]:

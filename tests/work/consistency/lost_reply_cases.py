@@ -317,7 +317,7 @@ def set_queue_options(_: ShardClient) -> tuple[Call[Any], Check]:
     """The settings are the same."""
 
     def check(after: Any) -> None:
-        assert (after[0].paused, after[0].max_backlog) == (True, 9)
+        assert (after.paused, after.max_backlog) == (True, 9)
 
     return queue_calls.set_queue_options(0, "default", paused=True, max_backlog=9), check
 

@@ -63,7 +63,7 @@ def remove_unused_queues(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(maintenance.remove_unused_queues(0, "find", ["old"], epoch=1))
 
     def check(reply: Any) -> None:
-        assert reply == ({"old"}, b"")
+        assert reply == {"old"}
         assert shard.execute("EXISTS", shard.key("queue:old"), shard.key("queues")) == 0
 
     return maintenance.remove_unused_queues(0, "remove", ["old"], epoch=1), check

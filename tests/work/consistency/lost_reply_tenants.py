@@ -42,7 +42,7 @@ def set_tenant_weight(shard: ShardClient) -> tuple[Call[Any], Check]:
     before = passes(shard)
 
     def check(known: Any) -> None:
-        assert known == (1, b"")
+        assert known is True
         assert passes(shard) == {"a": before["a"], "b": (before["a"] + before["b"]) / 2}
 
     return tenant_calls.set_tenant_weight(0, "b", 2), check
@@ -79,7 +79,7 @@ def list_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue_requests(task_requests(3, tenant="a"))
 
     def check(page: Any) -> None:
-        assert page == ([tenant_calls.TenantView("a", 1, started=0, backlog=3)], b"")
+        assert page == [tenant_calls.TenantView("a", 1, started=0, backlog=3)]
 
     return tenant_calls.list_tenants(0), check
 
@@ -94,7 +94,7 @@ def switch_turns_off(shard: ShardClient) -> tuple[Call[Any], Check]:
     }
 
     def check(seen: Any) -> None:
-        assert not seen[0].fair
+        assert not seen.fair
         assert passes(shard) == {name: int(ages[name][:9], 32) for name in "ab"}
 
     return calls.set_queue_options(0, "default", fair=False), check

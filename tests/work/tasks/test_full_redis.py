@@ -259,7 +259,7 @@ def test_settings_can_be_changed(server: Server, shard: ShardClient) -> None:
     """For example to pause the queue that fills Redis."""
     fill(server)
 
-    assert shard.run(set_queue_options(0, "default", paused=True))[0].paused
+    assert shard.run(set_queue_options(0, "default", paused=True)).paused
 
 
 def test_results_can_be_waited_for(server: Server, shard: ShardClient) -> None:

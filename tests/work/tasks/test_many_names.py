@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain
+from dataclasses import replace
+from typing import Any
 
 from coordq import Client
-from coordq.engine._sync.scan import run_pages
+from coordq.engine.call import Call
 from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
 from coordq.work.tasks.queues.calls import set_queue_options
-from coordq.work.tasks.tenants.calls import list_tenants, merge_tenants, set_tenant_weight
+from coordq.work.tasks.tenants.calls import list_tenants, set_tenant_weight
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
 
@@ -22,9 +23,14 @@ def sheds_at_most(shard: ShardClient, amount: int) -> Iterator[None]:
     assert 0 < shard.queue().failed - before <= amount
 
 
-def fill_names(shard: ShardClient, amount: int, **options: str) -> None:
+def has_more_pages(shard: ShardClient, call: Call[Any]) -> bool:
+    """Make only the first call of an operation."""
+    return bool(shard.run(replace(call, paged=False, read=list))[0])
+
+
+def fill_names(shard: ShardClient, amount: int) -> None:
     """Enqueue one task each of so many names."""
-    shard.enqueue_requests([task_request(f"job-{n}", None, **options) for n in range(amount)])  # type: ignore[arg-type]
+    shard.enqueue_requests([task_request(f"job-{n}") for n in range(amount)])
 
 
 def test_a_queue_above_its_bound_sheds_one_task_for_one(shard: ShardClient) -> None:
@@ -83,10 +89,9 @@ def test_a_new_order_is_completed_by_any_later_call(shard: ShardClient) -> None:
     """The client that changed it may have died after its first page."""
     shard.enqueue_requests([task_request(tenant=f"t{n}") for n in range(400)])
 
-    _, position = shard.run(set_queue_options(0, "default", fair=False))
+    assert has_more_pages(shard, set_queue_options(0, "default", fair=False))
     shard.set_queue_options(max_backlog=1000)
 
-    assert position
     assert shard.execute("ZCOUNT", shard.key("fair:default:2job~"), 1e12, "+inf") == 400
     assert not shard.execute("HEXISTS", shard.key("queue:default"), "reorder")
 
@@ -106,11 +111,11 @@ def test_walks_over_all_queues_take_pages(shard: ShardClient) -> None:
     for tenant in "ab":
         shard.enqueue_requests([task_request(queue=f"q{n}", tenant=tenant) for n in range(150)])
 
-    weighed = run_pages(shard.engine, set_tenant_weight(0, "b", 4))
-    listed = run_pages(shard.engine, list_tenants(0))
+    shard.run(set_tenant_weight(0, "b", 4))
 
-    assert min(len(weighed), len(listed)) > 1
+    assert has_more_pages(shard, set_tenant_weight(0, "b", 4))
+    assert has_more_pages(shard, list_tenants(0))
     assert shard.run(cleanup(0, ScanCursor())).place.queues_position
-    assert [one.backlog for one in merge_tenants(chain(*listed))] == [150, 150]
+    assert [one.backlog for one in shard.run(list_tenants(0))] == [150, 150]
     passes = {shard.execute("ZSCORE", shard.key(f"fair:q{n}:2job~"), "b") for n in range(150)}
     assert {float(one) for one in passes} == {1.25}

@@ -6,7 +6,6 @@ from functools import partial
 from typing import ClassVar, Final
 
 from coordq.engine.call import chunks
-from coordq.engine.scan import run_pages
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
@@ -47,16 +46,13 @@ class Janitor(ShardService):
         call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
         workers, shards, removed = await read_workers(term.engine), range(term.shards), 0
         served = {name for worker in workers for name in worker.info.get("queues", ())}
-        for names in chunks(
-            [one for one in await queue_names(term.engine) if one not in served], 100
-        ):
-            found = [(await term.run(call(shard, "find", names)))[0] for shard in shards]
-            unused = set.intersection(*found)
+        for names in chunks(sorted(set(await queue_names(term.engine)) - served), 100):
+            unused = set.intersection(*[await term.run(call(at, "find", names)) for at in shards])
             for shard in shards if unused else ():
                 await term.run(call(shard, "remove", unused))
             removed += len(unused)
         for shard in shards if removed else ():
-            await run_pages(term.engine, call(shard, "markers"))
+            await term.run(call(shard, "markers"))
         self.counts.update(["queues"] * removed)
         return QUEUES_EVERY_S
 

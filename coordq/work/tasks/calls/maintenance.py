@@ -70,14 +70,10 @@ def cleanup(
 
 def remove_unused_queues(
     shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
-) -> Call[tuple[set[str], bytes]]:
+) -> Call[set[str]]:
     """Find or remove those of up to 100 queues that are unused; see the script for the actions."""
-
-    def read(reply: Any) -> tuple[set[str], bytes]:
-        return {name.decode() for name in reply[0]}, reply[1]
-
-    args = (epoch, action, unused_ms, " ".join(names))
-    return Call("tasks/remove_unused_queues", shard, args, read)
+    script, args = "tasks/remove_unused_queues", (epoch, action, unused_ms, " ".join(names))
+    return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)
 
 
 @dataclass(frozen=True, slots=True)

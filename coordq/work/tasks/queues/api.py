@@ -11,7 +11,6 @@ from coordq.base.number_validation import whole
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
-from coordq.engine.scan import run_pages
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
@@ -68,7 +67,7 @@ class AsyncQueuesAPI(AsyncAPIBase):
         """
         shards = self._shards
         each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
-        return calls.merge_queues([(await run_pages(self._engine, call))[-1] for call in each])
+        return calls.merge_queues([await self._engine.run(call) for call in each])
 
     async def resume(self, name: str) -> Queue:
         """Ends a pause."""

@@ -151,18 +151,16 @@ def read_queue(
 
 def set_queue_options(
     shard: int, name: str, *, shards: int = 1, **settings: int | bool | None
-) -> Call[tuple[Queue, bytes]]:
+) -> Call[Queue]:
     """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
-    For `run_pages`; a page is this shard's part of the queue. Raises InvalidOption, InvalidInput.
+    The reply is this shard's part of the queue. Raises InvalidOption, InvalidInput (invalid-name).
     """
     check_name("queue", name)
     chosen = _checked(settings)
     args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
     script = "tasks/set_queue_options"
-    return Call(
-        script, shard, (*args, ""), lambda reply: (read_queue(name, reply[0], -1), reply[1])
-    )
+    return Call(script, shard, (*args, ""), lambda got: read_queue(name, got[1], -1), paged=True)
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:

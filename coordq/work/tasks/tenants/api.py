@@ -8,7 +8,6 @@ import builtins
 
 from coordq.base.names import check_name
 from coordq.engine.api_base import AsyncAPIBase
-from coordq.engine.scan import run_pages
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
@@ -24,8 +23,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
     async def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
-            for page in await run_pages(self._engine, calls.list_tenants(shard, name=name)):
-                parts += page
+            parts += await self._engine.run(calls.list_tenants(shard, name=name))
         return calls.merge_tenants(parts)
 
     async def get(self, name: str) -> TenantView:
@@ -42,7 +40,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         """
         weight = calls.check_weight(weight)
         for shard in range(self._shards):
-            await run_pages(self._engine, calls.set_tenant_weight(shard, name, weight, queue=queue))
+            await self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
         return await self.get(name)
 
     async def delete(self, name: str, *, queue: str = "") -> None:
@@ -53,8 +51,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         """
         known = False
         for shard in range(self._shards):
-            call = calls.set_tenant_weight(shard, name, None, queue=queue)
-            known |= any(await run_pages(self._engine, call))
+            known |= await self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
         if not known and queue:
             raise NotFound(
                 f"Tenant {name!r} has no weight of its own at queue {queue!r}. "

@@ -43,8 +43,8 @@ def check_weight(weight: object) -> float:
     return float(weight)
 
 
-def _read(reply: Any) -> tuple[list[TenantView], bytes]:
-    values, position = reply
+def _read(reply: Any) -> list[TenantView]:
+    values = reply[1]
     rows = zip(*(values[at::5] for at in range(5)), strict=True)
     found = (
         TenantView(
@@ -59,25 +59,25 @@ def _read(reply: Any) -> tuple[list[TenantView], bytes]:
         )
         for name, weight, served, backlog, queue_weights in rows
     )
-    return list(found), position
+    return merge_tenants(found)
 
 
-def list_tenants(shard: int, *, name: str = "") -> Call[tuple[list[TenantView], bytes]]:
-    """List the tenants of a shard, or only `name`. For `run_pages`: the pages must be merged."""
-    return Call("tasks/list_tenants", shard, (name, ""), _read)
+def list_tenants(shard: int, *, name: str = "") -> Call[list[TenantView]]:
+    """List the tenants of a shard, or only `name`."""
+    return Call("tasks/list_tenants", shard, (name, ""), _read, paged=True)
 
 
 def set_tenant_weight(
     shard: int, name: str, weight: float | None, *, queue: str = ""
-) -> Call[tuple[int, bytes]]:
-    """Set a tenant's weight on a shard, in one queue or in all; for `run_pages`.
+) -> Call[bool]:
+    """Set a tenant's weight on a shard, in one queue or in all. It takes effect at once.
 
-    None deletes it, and without a queue also the tenant's count; its tasks stay. The first page is
-    1 if it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
+    None deletes it, and without a queue also the tenant's count; its tasks stay. The reply is
+    whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
     """
     text = "" if weight is None else repr(check_weight(weight))
     args = (check_name("tenant", name), text, check_name("queue", queue) if queue else "", "")
-    return Call("tasks/set_tenant_weight", shard, args, tuple)
+    return Call("tasks/set_tenant_weight", shard, args, lambda reply: reply[1] == 1, paged=True)
 
 
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:

@@ -10,6 +10,5 @@ from tests.work.shard_client import ShardClient
 
 def find_tenant(shard: ShardClient, name: str) -> Any:
     """The tenant's `TenantView`, or None."""
-    tenants, position = shard.run(calls.list_tenants(0, name=name))
-    assert not position
+    tenants = shard.run(calls.list_tenants(0, name=name))
     return tenants[0] if tenants else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import coordq
 from coordq.work.tasks.tenants.calls import TenantView, list_tenants
@@ -99,7 +100,7 @@ def test_many_queues_are_added_up_over_several_calls(client: coordq.Client) -> N
     for queue in queues[::50]:
         client.tenants.set_weight("acme", 2, queue=queue)
 
-    first_page, _ = client.engine.run(list_tenants(0))
+    first_page = client.engine.run(replace(list_tenants(0), paged=False))
 
     assert sum(view.backlog for view in first_page) < 150
     acme = TenantView("acme", 1, started=0, backlog=300, queues=dict.fromkeys(queues[::50], 2))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from coordq.engine._sync.scan import run_pages
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.tenants import calls
@@ -32,7 +32,7 @@ def test_a_tenant_has_weight_count_and_backlog(shard: ShardClient) -> None:
     enqueue_for(shard, "a", 2, priority="low")
     shard.claim(2)
 
-    tenants, _ = shard.run(calls.list_tenants(0))
+    tenants = shard.run(calls.list_tenants(0))
 
     assert tenants == [calls.TenantView("a", 2, started=2, backlog=7)]
     assert find_tenant(shard, "a") == tenants[0]
@@ -44,10 +44,10 @@ def test_a_thousand_tenants_are_listed_page_by_page(shard: ShardClient) -> None:
     for number in range(1000):
         shard.execute("HSET", shard.key("tenants"), f"t{number}", "1")
 
-    pages = run_pages(shard.engine, calls.list_tenants(0))
+    call = calls.list_tenants(0)
 
-    assert len({view.name for page in pages for view in page}) == 1000
-    assert len(pages) > 1
+    assert len(shard.run(call)) == 1000
+    assert len(shard.run(replace(call, paged=False))) < 1000
 
 
 def test_a_deleted_tenant_has_the_default_weight(shard: ShardClient) -> None:
@@ -56,13 +56,13 @@ def test_a_deleted_tenant_has_the_default_weight(shard: ShardClient) -> None:
     enqueue_for(shard, "a", 3)
     shard.claim_only()
 
-    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
+    assert shard.run(calls.set_tenant_weight(0, "a", None))
     assert find_tenant(shard, "a") == calls.TenantView("a", 1, started=0, backlog=2)
 
     shard.claim(2)
-    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
+    assert shard.run(calls.set_tenant_weight(0, "a", None))
     assert find_tenant(shard, "a") is None
-    assert not shard.run(calls.set_tenant_weight(0, "a", None))[0]
+    assert not shard.run(calls.set_tenant_weight(0, "a", None))
 
 
 def test_ready_tasks_of_all_tenants_are_listed(shard: ShardClient) -> None:
@@ -130,12 +130,12 @@ def test_a_weight_for_a_queue_takes_effect_at_once(shard: ShardClient) -> None:
     first, second = passes("mail")
     before = passes("default")
 
-    assert not shard.run(calls.set_tenant_weight(0, "b", 4, queue="mail"))[0]
+    assert not shard.run(calls.set_tenant_weight(0, "b", 4, queue="mail"))
     assert passes("mail") == [first, first + (second - first) / 4]
     set_weights(shard, b=100)
     assert passes("mail") == [first, first + (second - first) / 4]
     assert passes("default") == [before[0], before[0] + (before[1] - before[0]) / 100]
-    assert shard.run(calls.set_tenant_weight(0, "b", None, queue="mail"))[0]
+    assert shard.run(calls.set_tenant_weight(0, "b", None, queue="mail"))
     assert passes("mail") == [first, first + (second - first) / 100]
 
 
@@ -144,7 +144,7 @@ def test_deleting_a_tenant_deletes_all_its_weights(shard: ShardClient) -> None:
     shard.run(calls.set_tenant_weight(0, "a", 5, queue="mail"))
     assert find_tenant(shard, "a") == calls.TenantView("a", 1, 0, 0, {"mail": 5})
 
-    assert shard.run(calls.set_tenant_weight(0, "a", None))[0]
+    assert shard.run(calls.set_tenant_weight(0, "a", None))
 
     assert find_tenant(shard, "a") is None
     assert shard.execute("EXISTS", shard.key("weights:mail")) == 0

@@ -55,7 +55,7 @@ def test_tasks_of_tenants_are_each_claimed_once(shard: ShardClient, redis_url: s
     claims = Counter(claim[0] for report in reports for claim in report["claims"])
     assert len(claims) == TENANTS * EACH
     assert set(claims.values()) == {1}
-    page, _ = shard.run(calls.list_tenants(0))
+    page = shard.run(calls.list_tenants(0))
     assert {view.name: view.started for view in page} == {
         f"t{number}": EACH for number in range(TENANTS)
     }

@@ -10,7 +10,6 @@ from coordq.base.number_validation import whole
 from coordq.base.wording import join_names
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine._sync.scan import run_pages
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound
 from coordq.work.tasks.queues import calls
@@ -67,7 +66,7 @@ class QueuesAPI(APIBase):
         """
         shards = self._shards
         each = [calls.set_queue_options(at, name, shards=shards, **options) for at in range(shards)]
-        return calls.merge_queues([(run_pages(self._engine, call))[-1] for call in each])
+        return calls.merge_queues([self._engine.run(call) for call in each])
 
     def resume(self, name: str) -> Queue:
         """Ends a pause."""

@@ -7,7 +7,6 @@ import builtins
 
 from coordq.base.names import check_name
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine._sync.scan import run_pages
 from coordq.errors import NotFound
 from coordq.work.tasks.tenants import calls
 from coordq.work.tasks.tenants.calls import TenantView
@@ -23,8 +22,7 @@ class TenantsAPI(APIBase):
     def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
-            for page in run_pages(self._engine, calls.list_tenants(shard, name=name)):
-                parts += page
+            parts += self._engine.run(calls.list_tenants(shard, name=name))
         return calls.merge_tenants(parts)
 
     def get(self, name: str) -> TenantView:
@@ -41,7 +39,7 @@ class TenantsAPI(APIBase):
         """
         weight = calls.check_weight(weight)
         for shard in range(self._shards):
-            run_pages(self._engine, calls.set_tenant_weight(shard, name, weight, queue=queue))
+            self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
         return self.get(name)
 
     def delete(self, name: str, *, queue: str = "") -> None:
@@ -52,8 +50,7 @@ class TenantsAPI(APIBase):
         """
         known = False
         for shard in range(self._shards):
-            call = calls.set_tenant_weight(shard, name, None, queue=queue)
-            known |= any(run_pages(self._engine, call))
+            known |= self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
         if not known and queue:
             raise NotFound(
                 f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
