@@ -23,7 +23,7 @@ NAMED_MAX: Final = 20
 
 
 class AsyncQueuesAPI(AsyncAPIBase):
-    """The queues of a namespace. A queue exists from its first task or setting on."""
+    """The queues of a namespace. One exists from its first task or setting, until unused."""
 
     async def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""

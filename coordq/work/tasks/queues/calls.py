@@ -159,7 +159,8 @@ def set_queue_options(
     check_name("queue", name)
     chosen = _checked(settings)
     args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
-    return Call("tasks/set_queue_options", shard, args, lambda flat: read_queue(name, flat, -1))
+    script = "tasks/set_queue_options"
+    return Call(script, shard, (*args, ""), lambda got: read_queue(name, got[1], -1), paged=True)
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
