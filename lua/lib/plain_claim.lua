@@ -47,7 +47,7 @@ local function grant_plain(queue, list, want)
   local head, status_end, status -- most records begin like the one before them, up to the "{" of their arguments
   for i, id in ipairs(ids) do
     local text = texts[i]
-    if not text or seen[id] or #id ~= 22 or string.match(id, '^[0-9a-v]*()') ~= 23 then return nil end
+    if not text or bytes > 128 * 1024 or seen[id] or #id ~= 22 or string.match(id, '^[0-9a-v]*()') ~= 23 then return nil end
     if not head or sub(text, 1, #head) ~= head then
       local rest, spec
       head, rest, status_end, spec = string.match(text, '^(q1([^\n]*)()\n([^\n]+)\n{)')
@@ -94,7 +94,7 @@ local function claim_plain(wake)
   local reply, waited_ms, has_more = {}, -1, nil
   if list then reply, waited_ms, has_more = grant_plain(queue, list, want) end
   if not reply then return nil end
-  if wake and has_more then wake_workers(queue, list, 1) end
+  if wake and has_more then wake_workers(queue, list, 1, true) end
   return { reply, next_due and math.floor(next_due - now) or -1, #reply == 2 * want and 1 or 0,
     redis.call('SCARD', root .. 'routes'), waited_ms }
 end
