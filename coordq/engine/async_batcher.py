@@ -45,11 +45,12 @@ class AsyncBatcher(Generic[T, R]):
         """Sends batches, in order, until nothing is pending."""
         while pending:
             batch: list[tuple[T, asyncio.Future[R]]] = []
-            size = 0
-            while pending and len(batch) < BATCH_MAX and size < BATCH_BYTES:
+            size = weight = 0
+            while pending and weight < BATCH_MAX and size < BATCH_BYTES:
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)
+                    weight += self._calls.weight(item, batch[-1][0] if batch else None)
                     batch.append((item, future))
             if batch:
                 await self._send(batch)

@@ -23,6 +23,10 @@ class BatchCalls(ABC, Generic[T, R]):
     def size(self, item: T) -> int:
         """Returns the size of an item in bytes."""
 
+    def weight(self, item: T, previous: T | None) -> int:
+        """Returns how many of the simplest items this one counts as, after `previous`."""
+        return 1
+
     @abstractmethod
     def one(self, item: T) -> Call[R]:
         """Makes the call for a single item."""

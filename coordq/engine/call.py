@@ -19,6 +19,8 @@ BLOCK_S: Final = 2.0
 """No command blocks for longer: a wake-up can be lost, so Redis is asked again."""
 PAGE: Final = 500
 """How many items one call handles, unless it has a limit of its own."""
+SMALL_PAGE: Final = 40
+"""How many tasks one call changes, such as by cancelling them: that takes Redis up to 3 ms."""
 
 
 def blocking(seconds: float) -> str:

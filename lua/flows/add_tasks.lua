@@ -268,9 +268,14 @@ local function write_new_steps(steps, edges)
   return roots_added
 end
 
--- Appends the rest of a LIST to another one.
+-- Appends a LIST to another one, or prepends that one if it is much shorter. The caller deletes what is left of `from`.
 local function move_list(from, to)
-  for first = 0, redis.call('LLEN', from) - 1, 2000 do
+  local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
+  if amount > 4 * before then
+    for _ = 1, before do redis.call('LMOVE', to, from, 'RIGHT', 'LEFT') end
+    return redis.call('RENAME', from, to)
+  end
+  for first = 0, amount - 1, 2000 do
     redis.call('RPUSH', to, unpack(redis.call('LRANGE', from, first, first + 1999)))
   end
 end

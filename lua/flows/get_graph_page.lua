@@ -20,7 +20,8 @@ if not graph then return reply end
 reply[2] = graph
 local keys = {}
 local readable = pcall(function()
-  for i, step in ipairs(cjson.decode(graph).nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
+  local edges_at = string.find(graph, ',"edges":', 1, true) -- they can be many more, and are not needed here
+  for i, step in ipairs(cjson.decode(string.sub(graph, 1, edges_at - 1) .. '}').nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
 end)
 if not readable then return reply end
 for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do

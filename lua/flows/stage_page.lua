@@ -1,5 +1,5 @@
 --[[
-flows/stage_page: stores a page of a new flow, up to 500 steps; flows/start starts it.
+flows/stage_page: stores a page of a new flow, about 100 steps; flows/start starts it.
 
 It also stages steps for a running flow when they are more than a page: under an id of their own, as if that were a
 flow. flows/add_tasks then adds all of them at once.

@@ -18,20 +18,23 @@ empty object, because cjson cannot tell them apart. null, false, 0, "" and empty
 else as true. A tree that is invalid, longer or deeper than the limits, or that needs more than STEPS_MAX steps is
 false as a whole. tests/work/flows/condition_eval.py does the same; the two are tested against each other.
 
-It is made on first use, so that calls without a condition do not pay for it.
+Its steps count against lib/work_budget, but a condition that was begun is evaluated to its end. It is made on first use,
+so that calls without a condition do not pay for it.
 ]]
+--- @include lib/work_budget
 local evaluate_condition = nil
 
 local function make_conditions()
   local CONDITION_MAX = 8192
   local CONDITION_DEPTH_MAX = 32
   local STEPS_MAX = 100000
+  local STEPS_PER_WORK, BYTES_PER_WORK = 100, 1000
   local steps_left = 0
-  local last_result, last_decoded = nil, nil
+  local last_result, last_decoded, verdicts = nil, nil, {}
 
-  -- long: a text that is searched; 64 of its bytes count as one step.
-  local function count_step(long)
-    steps_left = steps_left - 1 - (long and #long / 64 or 0)
+  -- long: a text that is searched; 64 of its bytes count as one step. amount: of other steps, by default 1.
+  local function count_step(long, amount)
+    steps_left = steps_left - (amount or 1) - (long and #long / 64 or 0)
     if steps_left < 0 then error('the condition is too expensive', 0) end
   end
 
@@ -51,6 +54,14 @@ local function make_conditions()
     if kind ~= kind_of(b) then return false end
     if kind == 'null' or kind == 'empty' then return true end
     if kind ~= 'list' and kind ~= 'object' then return a == b end
+    if kind == 'list' then
+      if #a ~= #b then return false end
+      for at = 1, #a do
+        if a[at] == b[at] then steps_left = steps_left - 1 elseif not same_value(a[at], b[at]) then return false end
+      end
+      count_step(nil, 0)
+      return true
+    end
     for key, value in pairs(a) do
       if b[key] == nil or not same_value(value, b[key]) then return false end
     end
@@ -63,7 +74,11 @@ local function make_conditions()
   -- Lua's < on texts follows the server's locale; bytes of UTF-8 have the order of code points.
   local function text_before(a, b)
     count_step(a)
-    for at = 1, math.min(#a, #b) do
+    local BLOCK, first = 256, 1
+    while first < #a and string.sub(a, first, first + BLOCK - 1) == string.sub(b, first, first + BLOCK - 1) do
+      first = first + BLOCK
+    end
+    for at = first, math.min(#a, #b) do
       local x, y = string.byte(a, at), string.byte(b, at)
       if x ~= y then return x < y end
     end
@@ -109,13 +124,16 @@ local function make_conditions()
   local function is_in(value, whole)
     local kind = kind_of(whole)
     if kind == 'string' then
-      count_step(whole)
+      -- at worst all of the part is compared at each position
+      count_step(whole, 1 + (type(value) == 'string' and math.max(0, #whole - #value) * #value / 16384 or 0))
       return type(value) == 'string' and string.find(whole, value, 1, true) ~= nil
     end
     if kind == 'object' then return type(value) == 'string' and whole[value] ~= nil end
     if kind ~= 'list' then return false end
-    for _, element in ipairs(whole) do
-      if same_value(element, value) then return true end
+    local is_scalar = value ~= nil and type(value) ~= 'table'
+    for at = 1, #whole do
+      if is_scalar then steps_left = steps_left - 1 end
+      if whole[at] == value or not is_scalar and same_value(whole[at], value) then return true end
     end
     return false
   end
@@ -185,11 +203,13 @@ local function make_conditions()
     error('the condition has no such operation', 0)
   end
 
-  -- The result is decoded once, however many edges ask about it.
+  -- The result is decoded once, however many edges ask about it. The first of a call is free, or each edge of a large
+  -- result would take a call of its own.
   local function decoded(result_json)
     if result_json ~= last_result then
       local success, value = pcall(cjson.decode, result_json)
-      last_result, last_decoded = result_json, nil
+      if last_result then work_left = work_left - #result_json / BYTES_PER_WORK end
+      last_result, last_decoded, verdicts = result_json, nil, {}
       if success then last_decoded = value end
     end
     return last_decoded
@@ -197,11 +217,14 @@ local function make_conditions()
 
   return function(tree_json, result_json)
     if #tree_json > CONDITION_MAX then return false end
-    steps_left = STEPS_MAX
-    local read, tree = pcall(cjson.decode, tree_json)
-    if not read then return false end
-    local success, value = pcall(evaluate, tree, decoded(result_json or 'null'), 0)
-    return success and counts_as_true(value)
+    local result = decoded(result_json or 'null')
+    if verdicts[tree_json] == nil then
+      steps_left = STEPS_MAX
+      local success, value = pcall(function() return evaluate(cjson.decode(tree_json), result, 0) end)
+      verdicts[tree_json] = success and steps_left >= 0 and counts_as_true(value)
+      work_left = work_left - (STEPS_MAX - steps_left) / STEPS_PER_WORK - #tree_json / BYTES_PER_WORK
+    end
+    return verdicts[tree_json]
   end
 end
 

@@ -40,22 +40,11 @@ local function each_ready(entries, each)
   end
 end
 
--- Calls each(id, bytes, may_repeat) for those entries that wait for a limit and belong to this queue.
-local function each_waiting_for_limit(queue, entries, each)
-  local ids = {}
-  for i, entry in ipairs(entries) do ids[i] = string.sub(entry, 1, 22) end
-  for i, task in ipairs(load_records(ids)) do
-    if task and task ~= 'foreign' and task.state == 'q' and task.queue == queue then
-      each(ids[i], task_bytes(task), true)
-    end
-  end
-end
-
--- Calls each(task) for the tasks of `members`, which are from due or lease, in a state.
+-- Calls each(task) for the tasks of `members`, which are from due, lease or limit-waiting:<slot>, in a state.
 local function each_in_state(members, state, each)
   local ids = {}
   for _, member in ipairs(members) do
-    if state == 'r' or #member == 22 then ids[#ids + 1] = string.sub(member, 1, 22) end
+    if state ~= 'd' or #member == 22 then ids[#ids + 1] = string.sub(member, 1, 22) end
   end
   for _, task in ipairs(load_records(ids)) do
     if task and task ~= 'foreign' and task.state == state then each(task) end

@@ -209,7 +209,7 @@ end
 -- may be more, and next_due or the earlier end of another's head start. Returns no tasks while the fleet is
 -- read-only, see lib/read_only.
 local function choose_tasks(queues, served, want, claimant, next_due)
-  local SCAN_MAX = 1000
+  local SCAN_MAX = want + 25
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   -- one command asks for all that is rare
   local rare = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',

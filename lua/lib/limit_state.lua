@@ -25,11 +25,12 @@ starts does not hold up others. Flag i: it has reported what it spends, so its d
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
 --- @include lib/outbox
+--- @include lib/work_budget
 local limits_module = nil
 
 local function get_limits()
   if limits_module then return limits_module end
-  local WAKE_MAX, LATE_MS, STARTS_SHOWN = 100, 1000, 1000
+  local WAKE_MAX, LATE_MS, STARTS_SHOWN = 20, 1000, 1000
   local STRICT, FOR_EVER = 35184372088832, 9007199254740992
   local definitions, pauses, any_pause, limits = {}, {}, nil, { FOR_EVER = FOR_EVER }
   limits_module = limits
@@ -243,8 +244,8 @@ local function get_limits()
     local until_ms, limit = limits.paused_until(slot), limits.get(slot)
     if until_ms then return 0, until_ms end
     if not limit then return WAKE_MAX, now end
-    local room, later = WAKE_MAX, now + LATE_MS
-    if limit.concurrency > 0 then room = math.min(room, limit.concurrency - limits.count_held(slot)) end
+    local room = math.min(WAKE_MAX, limit.concurrency > 0 and limit.concurrency - limits.count_held(slot) or WAKE_MAX)
+    local later = now + (room == WAKE_MAX and LATE_MS / 5 or LATE_MS) -- there may be room for more
     if room <= 0 then return 0, FOR_EVER end
     if first and limits.has_flag(first, 'g') then return 1, later end -- it has paid already
     if limit.rate > 0 then
@@ -287,12 +288,12 @@ local function get_limits()
 
   -- Puts an entry near the head of its ready list, behind those that are older.
   local function push_by_age(task, entry)
-    local list = ready_list_of(task)
+    local AHEAD_MAX, list = 100, ready_list_of(task)
     local key_of_list = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
-    local first = redis.call('LRANGE', key_of_list, 0, WAKE_MAX)
-    if not first[1] or older(entry, first[1]) then
-      return push_ready(task.queue, list, { entry }, true)
-    end
+    local head = redis.call('LINDEX', key_of_list, 0)
+    if not head or older(entry, head) then return push_ready(task.queue, list, { entry }, true) end
+    local first = redis.call('LRANGE', key_of_list, 0, AHEAD_MAX)
+    work_left = work_left - #first / 50
     wake_workers(task.queue, list, 1)
     for _, other in ipairs(first) do
       if older(entry, other) then return redis.call('LINSERT', key_of_list, 'BEFORE', other, entry) end
@@ -313,6 +314,7 @@ local function get_limits()
         found = found + 1
       end
     end
+    work_left = work_left - #popped / 2
     return #popped / 2, found
   end
 
@@ -332,9 +334,9 @@ local function get_limits()
     local room, later = limits.free_places(slot, first)
     limits.first_waiting = limits.first_waiting or first
     while room > 0 do
-      local popped, found = move_back(slot, room)
-      if popped == 0 then break end
-      room = room - found
+      local popped, found = move_back(slot, math.min(room, math.max(1, math.floor(work_left))))
+      room = popped == 0 and 0 or room - found
+      if room > 0 and work_left <= 0 then room, later = 0, now end
     end
     if not clean_up_if_empty(slot) then limits.wake_at(slot, later) end
   end

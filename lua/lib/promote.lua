@@ -16,14 +16,15 @@ Members of ZSET due, scored in milliseconds:
   f<flow>   the cancel of a flow goes on, see flows/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 
-Every claim handles up to 100 of them, and the supervisor does the same when nobody claims. Returns when the
-next one is due, or nil, and how many were handled.
+Every claim handles as many as lib/work_budget allows, and the supervisor does the same when nobody claims. Returns when
+the next one is due, or nil, and how many were handled.
 ]]
 --- @include lib/suspend
 --- @include lib/cancel
 -- Returns how many members were handled.
 local function run_due()
-  local PROMOTE_MAX = 100
+  local WORK_MIN = 10 -- also after outcomes that have used up the budget
+  work_left = math.max(work_left, WORK_MIN)
 
   local function promote_one(task)
     if task.options ~= '' and option(task, 'w') then -- a step that only had to wait
@@ -64,16 +65,15 @@ local function run_due()
     end
   end
 
-  -- Cancels a page of the tasks that this one did not wait for. each(id): called for each that may have changed.
-  local function cancel_unneeded(id, each)
-    local PAGE, key = 100, KEYS[1] .. 'pending-parents:' .. id
+  -- Cancels a page of the tasks that this one did not wait for.
+  local function cancel_unneeded(id)
+    local key = KEYS[1] .. 'pending-parents:' .. id
     local facts = redis.call('HMGET', key, 'rivals', 'called')
     local unneeded, first = facts[1] or '', tonumber(facts[2] or 0) or 0
-    local last = math.min(first + PAGE, #unneeded / 22)
+    local last = math.min(first + math.ceil(work_left), #unneeded / 22)
     for at = first, last - 1 do
-      local other_id = string.sub(unneeded, 22 * at + 1, 22 * at + 22)
-      local task = load_record(other_id)
-      each(other_id)
+      local task = load_record(string.sub(unneeded, 22 * at + 1, 22 * at + 22))
+      work_left = work_left - 1
       if task and not string.find('sfc', task.state, 1, true) then
         cancel_task(task, 'task ' .. id .. ' did not wait for it')
       end
@@ -83,35 +83,25 @@ local function run_due()
     redis.call('ZADD', KEYS[1] .. 'due', now, 'c' .. id)
   end
 
-  local members = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, PROMOTE_MAX)
-  redis.call('ZREM', KEYS[1] .. 'due', unpack(members))
-  local keys, cancelled = {}, {}
-  for i, member in ipairs(members) do keys[i] = KEYS[1] .. 't:' .. string.sub(member, -22) end
-  local seen, resumed, retried = {}, nil, {}
-  for i, text in ipairs(redis.call('MGET', unpack(keys))) do
-    local id = string.sub(members[i], -22)
-    local kind = string.match(members[i], '^%l') or '' -- ids begin with a digit
-    -- two members may name one task: it is read again when it may have changed
-    local task = text and (seen[id] and load_record(id) or not seen[id] and parse_record(text))
-    seen[id] = true
-    if task then task.id = id end
+  local function handle(member)
+    local id, kind = string.sub(member, -22), string.match(member, '^%l') or '' -- ids begin with a digit
+    local task = load_record(id)
     if kind == 'l' then
-      get_limits().handle_due(string.sub(members[i], 2))
+      get_limits().handle_due(string.sub(member, 2))
     elseif kind == 'g' then
       get_limits().shared().check_permit(id)
     elseif kind == 'o' then
       get_waits().check_remote(id, task)
     elseif kind == 'c' then
-      cancel_unneeded(id, function(other_id) seen[other_id] = true end)
+      cancel_unneeded(id)
     elseif kind == 'r' then
-      retried[#retried + 1] = id
+      get_flows().continue_retry(id)
     elseif kind == 'f' then
-      cancelled[#cancelled + 1] = id
+      get_flows().continue_cancel(id)
     elseif kind == 's' then
       get_retention().review(id)
     elseif kind == 'e' then
-      resumed = resumed or {}
-      resumed[#resumed + 1] = get_flows().resume(id, task)
+      get_flows().propagate({ get_flows().resume(id, task) })
     elseif task then
       if kind == 'x' then expire_in_queue(task)
       elseif kind == 'y' then pass_total_timeout(task)
@@ -122,10 +112,15 @@ local function run_due()
       add_unreadable_dead_letter(id)
     end
   end
-  if #cancelled > 0 then get_flows().continue_cancels(cancelled) end
-  if resumed then get_flows().propagate(resumed) end
-  propagate_completions()
-  for _, flow in ipairs(retried) do get_flows().continue_retry(flow) end
+
+  local members = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, math.ceil(work_left))
+  for handled, member in ipairs(members) do
+    -- an earlier member may have removed it
+    if redis.call('ZREM', KEYS[1] .. 'due', member) == 1 then handle(member) end
+    propagate_completions()
+    work_left = work_left - 1
+    if work_left <= 0 then return handled end
+  end
   return #members
 end
 

@@ -3,7 +3,7 @@ lib/propagate_completion: tells the end of a task to the tasks that wait for it,
 
 lib/finalize_task collects ended tasks that have children or a flow, and `propagate_completions()` does the rest:
 it fires edges (lib/edge_rules), releases children, ends those that shall not run, and updates the flow's counters. It
-works in rounds and never recursively. A call fires at most EDGES_MAX edges; the due member e<id> continues at once,
+works in rounds and never recursively. When lib/work_budget is used up, the due member e<id> continues at once,
 and HASH edge-progress stores how far it had come: "<edges done> <status>". Every script that ends tasks calls
 `flush_changes()` last, or `propagate_completions()` before it claims tasks.
 
@@ -28,9 +28,6 @@ but a retry changes, and they are released or skipped. A callback with flag v st
 local function make_flows()
 --- @include lib/resolve_edges
 --- @include lib/retry_flow
-  local EDGES_MAX = 500
-  local budget = EDGES_MAX
-  local retry_budget = 200 -- tasks that retries without a caller may look at in this call
   local flows, flow_counts, durations, retries_begun = {}, {}, {}, {}
 
   local function count_for_flow(flow, field, by)
@@ -81,17 +78,17 @@ local function make_flows()
   local function take_edges(parent, edges)
     local sources = parent.task and edge_sources_of(parent.task, {}) or { KEYS[1] .. 'children:' .. parent.id }
     if #sources == 0 then return true end
-    local texts, more = read_page(sources, parent.edges_done, budget)
+    local texts, more = read_page(sources, parent.edges_done, math.ceil(work_left))
     for _, text in ipairs(texts) do
+      if work_left <= 0 then return false end -- conditions have used it up
       local edge = resolver.parse_edge(text, parent)
+      parent.edges_done, work_left = parent.edges_done + 1, work_left - 1
       edges[#edges + 1] = edge
       -- neither an edge for failures nor one that was removed decides about a cancelled step
       if parent.ended == 'c' and (edge.on == 's' or edge.on == 'a' and edge.policy ~= 'i') then
         parent.is_passed_on = true
       end
     end
-    parent.edges_done = parent.edges_done + #texts
-    budget = budget - #texts
     return not more
   end
 
@@ -99,8 +96,13 @@ local function make_flows()
     local status = parent.is_handled and 't' or parent.is_passed_on and 'p' or '-'
     redis.call('HSET', KEYS[1] .. 'edge-progress', parent.id, parent.edges_done .. ' ' .. status)
     redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. parent.id)
-    if parent.task then get_retention().review(parent.id) end
-    if parent.task then wake_workers(parent.task.queue, ready_list_of(parent.task), 1) end
+    if parent.task then
+      get_retention().review(parent.id)
+      return wake_workers(parent.task.queue, ready_list_of(parent.task), 1)
+    end
+    local edge = redis.call('LINDEX', KEYS[1] .. 'children:' .. parent.id, parent.edges_done)
+    local child = edge and load_record(string.sub(edge, 1, 22))
+    if child then add_markers(child.queue, '*', 1) end
   end
 
   local function is_cancelled_step(parent)
@@ -284,13 +286,14 @@ local function make_flows()
   end
 
   -- A requeued step has ended, whose edges were fired at its first end. Handlers that have begun to wait since are at
-  -- the end of its list; they run again, and look at all that they wait for. An audit finds any beyond the budget.
+  -- the end of its list; they run again, and look at all that they wait for. An audit finds any further ones.
   local function resume_new_waiters(id)
-    for _, edge in ipairs(budget > 0 and redis.call('LRANGE', KEYS[1] .. 'children:' .. id, -budget, -1) or {}) do
+    local WAITERS_MAX = 500
+    for _, edge in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. id, -WAITERS_MAX, -1)) do
       local task = string.sub(edge, 23) == 'aw' and get_waits().is_waiting_for(string.sub(edge, 1, 22), id)
         and load_record(string.sub(edge, 1, 22))
       if task and task.state == 'p' then
-        budget = budget - 1
+        work_left = work_left - 1
         get_waits().resume(task, nil, nil)
       end
     end
@@ -316,7 +319,7 @@ local function make_flows()
       end
       if #batch > 0 then
         fire_edges(batch)
-        batch = {}
+        batch, work_left = {}, work_left - 1
       else
         write_flow_counts()
         if #ended_tasks == 0 then break end -- otherwise it has skipped callbacks
@@ -340,9 +343,9 @@ local function make_flows()
   -- Goes on with the retry of a flow, if there is one, as far as this call may.
   function flows.continue_retry(flow)
     while redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'at') == 1 do
-      if retry_budget <= 0 then return redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow) end
-      local _, looked_at = flows.retry(flow).next_page(retry_budget)
-      retry_budget = retry_budget - looked_at - 1
+      if work_left <= 0 then return redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow) end
+      local _, looked_at = flows.retry(flow).next_page(math.ceil(work_left / 2)) -- the rest is for their edges
+      work_left = work_left - looked_at - 1
     end
   end
 
@@ -376,13 +379,13 @@ local function make_flows()
     return true
   end
 
-  -- The due members f<flow> were reached: the callers of flows/cancel have stopped half-way.
-  function flows.continue_cancels(ids)
-    for _, flow in ipairs(ids) do
-      local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')
-      local offset = facts[1] and tonumber(facts[2] or '')
-      if offset then flows.cancel_page(flow, offset, math.ceil(300 / #ids), facts[3] or '', 0) end
-    end
+  -- The due member f<flow> was reached: the caller of flows/cancel has stopped half-way.
+  function flows.continue_cancel(flow)
+    local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')
+    local offset, limit = facts[1] and tonumber(facts[2] or ''), math.ceil(work_left / 2)
+    if not offset then return end
+    work_left = work_left - limit -- the rest is for their edges
+    flows.cancel_page(flow, offset, limit, facts[3] or '', 0)
   end
 
   -- The first tasks of a flow are children of the flow itself.
@@ -402,9 +405,10 @@ local function make_flows()
 
   -- New tasks: those in `free` wait for nothing; `ended`: edges from tasks that have ended, {task, text}.
   function flows.add_tasks(flow, free, ended)
-    local edges, start = {}, { id = flow, ended = 's', flow = flow }
+    local EDGES_MAX, edges, start = 500, {}, { id = flow, ended = 's', flow = flow }
     for _, id in ipairs(free) do edges[#edges + 1] = resolver.parse_edge(id .. 'af', start) end
     for _, edge in ipairs(ended) do edges[#edges + 1] = resolver.parse_edge(edge.text, parent_from(edge.task)) end
+    work_left = work_left - #edges
     for first = 1, #edges, EDGES_MAX do
       resolver.fire_edges({ unpack(edges, first, math.min(first + EDGES_MAX - 1, #edges)) })
       resolver.write_released()

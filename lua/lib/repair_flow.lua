@@ -2,7 +2,7 @@
 lib/repair_flow: repairs the counters of a flow, and the indexes that list it.
 ]]
 --- @include lib/unfinished_flow_tasks
-local FLOW_COUNTED_MAX = 20000
+local FLOW_COUNTED_MAX = 250
 
 -- lost: how many of its records are gone or cannot be read. Those that the flow still waited for have failed.
 local function repair_unfinished_count(flow, open, lost)
@@ -20,10 +20,10 @@ local function repair_unfinished_count(flow, open, lost)
   end)
 end
 
--- subject: "<id> <token> <open>", as counted by flows/count_unfinished_page.
+-- subject: "<id> <token> <open> <lost>", as counted by flows/count_unfinished_page.
 local function repair_counted_flow(subject)
-  local flow, token, open = string.match(subject, '^(%w+) ([^ ]+) (%d+)$')
-  if flow and flow_token(flow) == token then repair_unfinished_count(flow, tonumber(open), 0) end
+  local flow, token, open, lost = string.match(subject, '^(%w+) ([^ ]+) (%d+) (%d+)$')
+  if flow and flow_token(flow) == token then repair_unfinished_count(flow, tonumber(open), tonumber(lost)) end
 end
 
 local function repair_flow_index(flow, about, index, score, what)

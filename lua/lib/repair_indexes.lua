@@ -85,7 +85,7 @@ end
 -- Returns the queue and list of a ready list's key, by the first of its tasks that still exists: names may contain
 -- colons, so the key alone is ambiguous.
 local function owner_of_list(key)
-  for _, entry in ipairs(redis.call('LRANGE', key, 0, 999)) do
+  for _, entry in ipairs(redis.call('LRANGE', key, 0, 249)) do
     local task = load_record(string.sub(entry, 1, 22))
     if task and KEYS[1] .. 'ready:' .. task.queue .. ':' .. ready_list_of(task) == key then
       return task.queue, ready_list_of(task)
@@ -118,7 +118,7 @@ local function repair_ready_list(rest)
   local queue, list = owner_of_list(key)
   if not queue then
     local length = redis.call('LLEN', key)
-    if length == 0 or length > 1000 or is_known_list(rest) then return end
+    if length == 0 or length > 250 or is_known_list(rest) then return end
     return report_problem(rest, nil, 'a ready list of missing tasks', 'deleted',
       function() redis.call('UNLINK', key) end)
   end

@@ -1,9 +1,9 @@
 --[[
 lib/repair_limits: repairs which tasks hold slots of limits, and which wait for them.
 
-Each function takes one slot or one task; of a very long set it looks at the first 1,000.
+Each function takes one slot or one task; of a very long set it looks at the first 250.
 ]]
-local LIMIT_ENTRIES_MAX = 1000
+local LIMIT_ENTRIES_MAX = 250
 
 -- Tasks that hold a slot are running, or will run again after a crash.
 local function repair_limit_slots(slot)

@@ -13,11 +13,16 @@ local function make_edge_resolver(count_for_flow)
   local records, pushed, due, delayed_queues = {}, {}, {}, {}
   local resolver = { ending_of = ending_of }
 
+  -- Also evaluates the edge's condition, so that the caller sees its cost before it takes the next edge.
   function resolver.parse_edge(text, parent)
-    local on, policy = string.sub(text, 23, 23), string.sub(text, 24, 24)
+    local child, on, policy = string.sub(text, 1, 22), string.sub(text, 23, 23), string.sub(text, 24, 24)
     local n, early = string.match(text, '^([^!]*)(!?)', 25)
-    return { child = string.sub(text, 1, 22), on = on, policy = policy, n = n, early = early == '!', parent = parent,
-      effect = effect_of(parent.ended, on, policy) }
+    local effect = effect_of(parent.ended, on, policy)
+    if effect == 'met' and n ~= '' and n ~= '0' and (on ~= 's' or parent.ended == 's') then
+      local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. child, 'c' .. n)
+      if tree and not condition_holds(tree, parent.outcome) then effect = 'neutral' end
+    end
+    return { child = child, on = on, policy = policy, n = n, early = early == '!', parent = parent, effect = effect }
   end
 
   local function due_at(ms, member)
@@ -203,11 +208,6 @@ local function make_edge_resolver(count_for_flow)
     local singles, counted = {}, {}
     for _, edge in ipairs(edges) do
       local list = edge.n == '' and singles or counted
-      local asks = edge.effect == 'met' and edge.n ~= '' and edge.n ~= '0'
-      if asks and (edge.on ~= 's' or edge.parent.ended == 's') then
-        local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. edge.child, 'c' .. edge.n)
-        if tree and not condition_holds(tree, edge.parent.outcome) then edge.effect = 'neutral' end
-      end
       if string.sub(edge.n, 1, 1) == '@' then -- see lib/remote_waits
         send_to_shard(edge.child, 'ended', string.sub(edge.n, 2), edge.child, edge.parent.ended)
         if edge.policy == 'w' then edge.parent.is_handled = true end

@@ -15,11 +15,12 @@ soon as it is not needed; c it was cancelled with the task that spawned it; e it
 released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-unsaved records any more: WORK_MAX tasks in a call, and the due member s<id> continues.
+unsaved records any more: as far as lib/work_budget allows, and the due member s<id> continues.
 
 A task of another shard is listed in the same keys, on both shards; entries of lib/outbox keep them in step.
 ]]
 --- @include lib/outbox
+--- @include lib/work_budget
 local retention_module = nil
 
 local function result_ttl_ms(task)
@@ -55,8 +56,7 @@ end
 
 local function get_retention()
   if retention_module then return retention_module end
-  local WORK_MAX = 150
-  local retention, budget, to_review = { pending = false, cancels_left = false }, WORK_MAX, {}
+  local retention, to_review = { pending = false, cancels_left = false }, {}
   retention_module = retention
 
   local function key(kind, id) return KEYS[1] .. kind .. id end
@@ -181,10 +181,10 @@ local function get_retention()
     if not place[2] then return true end
     local first, stop = tonumber(place[1] or 0) or 0, tonumber(place[2]) or 0
     if has_ended(task) or has_flag(task, 'x') then
-      local last = math.min(stop, first + budget + 1)
+      local last = math.min(stop, first + math.floor(work_left) + 1)
       for _, id in ipairs(redis.pcall('LRANGE', key('needs:', task.id), first, last - 1)) do
         cancel_child(task, id, cancel)
-        budget = budget - 1
+        work_left = work_left - 1
       end
       redis.call('HSET', key('spawned:', task.id), 'cancel_at', last)
       if last < stop then return false end
@@ -195,11 +195,11 @@ local function get_retention()
 
   -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
   local function release_page(holder)
-    local size = math.max(1, math.floor(budget / 2)) -- the other half is for their reviews
+    local size = math.max(1, math.floor(work_left / 2)) -- the other half is for their reviews
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then send_to_shard(id, 'forget', holder) else retention.review(id) end
-      budget = budget - 1
+      work_left = work_left - 1
     end
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
   end
@@ -257,8 +257,8 @@ local function get_retention()
     local ids, wake = to_review, true
     to_review, retention.pending = {}, false
     for _, id in ipairs(ids) do
-      budget = budget - 1
-      if budget < 0 or not review_task(id, cancel) then
+      work_left = work_left - 1
+      if work_left < 0 or not review_task(id, cancel) then
         continue_later(id, wake)
         wake = false
       end

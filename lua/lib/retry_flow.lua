@@ -45,19 +45,34 @@ local function make_retry(flow, flows)
   end
 
   -- Removes edges to tasks that were told of the end and must not be told again: those outside the flow, and suspended
-  -- ones. Flag a records that one of these has handled its failure; the caller writes the record.
+  -- ones. Flag a records that one of these has handled its failure; it is written here. Returns false when the budget is
+  -- used up: the field edges_at of the flow says where to go on.
   local function remove_notified_edges(task)
-    if not string.find(task.flags, 'z', 1, true) or not string.find(task.flags, 'm', 1, true) then return end
-    if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 1 then return end
-    local children_key, was_awaited = KEYS[1] .. 'children:' .. task.id, false
-    for _, edge in ipairs(redis.call('LRANGE', children_key, 0, -1)) do
+    if not string.find(task.flags, 'z', 1, true) or not string.find(task.flags, 'm', 1, true) then return true end
+    if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 1 then return true end
+    local EDGES_PER_WORK, children_key = 4, KEYS[1] .. 'children:' .. task.id
+    local first = tonumber(string.match(redis.call('HGET', key, 'edges_at') or '', '^' .. task.id .. ' (%d+)$') or 0)
+    local edges = redis.call('LRANGE', children_key, first, first + EDGES_PER_WORK * math.max(1, math.ceil(work_left)))
+    local was_awaited = false
+    for i, edge in ipairs(edges) do
       local child = string.sub(edge, 24, 24) ~= 'w' and load_record(string.sub(edge, 1, 22))
       local is_kept = child and option(child, 'f') == flow
         or not child and get_waits().is_waiting_for(string.sub(edge, 1, 22), task.id)
-      if not is_kept then redis.call('LREM', children_key, 0, edge) end
+      if not is_kept then redis.call('LSET', children_key, first + i - 1, get_waits().NO_EDGE) end
       was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
     end
-    if was_awaited and task.state ~= 's' then add_flag(task, 'a') end
+    work_left = work_left - #edges / EDGES_PER_WORK
+    if was_awaited and task.state ~= 's' then
+      add_flag(task, 'a')
+      redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    end
+    if first + #edges < redis.call('LLEN', children_key) then
+      redis.call('HSET', key, 'edges_at', task.id .. ' ' .. first + #edges)
+      return false
+    end
+    redis.call('HDEL', key, 'edges_at')
+    redis.call('LREM', children_key, 0, get_waits().NO_EDGE)
+    return true
   end
 
   -- flags: to be added; the record must have one at least.
@@ -97,7 +112,6 @@ local function make_retry(flow, flows)
     local callback = option(task, 'E')
     local stays = is_partial and not callback and ended_by_itself(task)
     persist_task(task.id)
-    remove_notified_edges(task)
     clear_edge_progress(task.id)
     local other = stays and option(task, 'k') and load_record(option(task, 'k'))
     if replaced(task) or other and string.find(other.flags, 'v', 1, true) then
@@ -152,20 +166,22 @@ local function make_retry(flow, flows)
     end
   end
 
-  local function page(offset, limit)
-    local tasks, keys, ids = {}, {}, redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
-    local unreadable = 0
-    for i, id in ipairs(ids) do keys[i] = KEYS[1] .. 't:' .. id end
-    for i, text in ipairs(#ids > 0 and redis.call('MGET', unpack(keys)) or {}) do
-      local task = text and parse_record(text)
+  -- Runs a pass over a page. Returns the tasks that it is done with, and how many ids that were.
+  local function run_pass(offset, limit, firing, is_partial)
+    local tasks, ids = {}, redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
+    for i, id in ipairs(ids) do
+      local task = load_record(id)
+      if task and not firing and not remove_notified_edges(task) then return tasks, i - 1 end
       if task then
-        task.id = ids[i]
+        if firing then propagate_again(task) else reset(task, is_partial) end
         tasks[#tasks + 1] = task
-      elseif text then
-        unreadable = unreadable + 1
+      elseif not firing and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then
+        -- it is unreadable and cannot run again, so the flow cannot succeed
+        redis.call('HINCRBY', key, 'failed', 1)
+        redis.call('HINCRBY', key, 'unhandled', 1)
       end
     end
-    return tasks, #ids, unreadable
+    return tasks, #ids
   end
 
   function retry.begin(nonce)
@@ -174,7 +190,7 @@ local function make_retry(flow, flows)
     redis.call('PERSIST', KEYS[1] .. 'children:' .. flow)
     redis.call('HSET', key, 'state', 'retrying', 'retried', nonce, 'at', 0, 'left', 0, 'failed', 0, 'handled', 0,
       'cancelled', 0, 'skipped', 0, 'unhandled', 0)
-    redis.call('HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial')
+    redis.call('HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial', 'edges_at')
     redis.call('ZREM', KEYS[1] .. 'due', 'r' .. flow)
     clear_edge_progress(flow)
     redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
@@ -194,14 +210,7 @@ local function make_retry(flow, flows)
   function retry.next_page(limit)
     local at, firing, is_partial = unpack(redis.call('HMGET', key, 'at', 'firing', 'partial'))
     at = tonumber(at or 0) or 0
-    local tasks, read, unreadable = page(at, limit)
-    if unreadable > 0 and not firing then -- they cannot run again, so the flow cannot succeed
-      redis.call('HINCRBY', key, 'failed', unreadable)
-      redis.call('HINCRBY', key, 'unhandled', unreadable)
-    end
-    for _, task in ipairs(tasks) do
-      if firing then propagate_again(task) else reset(task, is_partial) end
-    end
+    local tasks, read = run_pass(at, limit, firing, is_partial)
     if firing and at == 0 then flows.start(flow) else flows.propagate() end
     for _, task in ipairs(firing and tasks or {}) do
       if task.waits_again then wait_again_outside(task.id) end

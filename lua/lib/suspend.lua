@@ -25,7 +25,7 @@ local function make_waits()
   local WAITS_MAX = 1000
   local NO_EDGE = string.rep('0', 22) .. 'ai'
   local NOTHING_CAME = '{"value":null}'
-  local waits = { find_path = find_path, keep_signal = keep_signal, take_signal = take_signal }
+  local waits = { NO_EDGE = NO_EDGE, find_path = find_path, keep_signal = keep_signal, take_signal = take_signal }
 --- @include lib/remote_waits
 
   -- Counts a wait that would close a cycle, and returns the error of its task.

@@ -5,16 +5,14 @@ lib/unfinished_flow_tasks: counts the tasks of a flow that have not ended.
 -- counts as ended. Also returns how many records are gone or cannot be read.
 local function count_unfinished(flow, first, last)
   local open, lost = 0, 0
-  for at = first, last, 1000 do
-    local keys = redis.call('LRANGE', KEYS[1] .. 'flow:' .. flow .. ':ids', at, math.min(at + 999, last))
-    for i, id in ipairs(keys) do keys[i] = KEYS[1] .. 't:' .. id end
-    for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
-      local task = text and parse_record(text)
-      if not task then
-        lost = lost + 1
-      elseif not string.find('sfc', task.state, 1, true) and not string.find(task.flags, 'z', 1, true) then
-        open = open + 1
-      end
+  local keys = redis.call('LRANGE', KEYS[1] .. 'flow:' .. flow .. ':ids', first, last)
+  for i, id in ipairs(keys) do keys[i] = KEYS[1] .. 't:' .. id end
+  for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
+    local task = text and parse_record(text)
+    if not task then
+      lost = lost + 1
+    elseif not string.find('sfc', task.state, 1, true) and not string.find(task.flags, 'z', 1, true) then
+      open = open + 1
     end
   end
   return open, lost

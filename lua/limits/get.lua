@@ -3,8 +3,8 @@ limits/get: returns limits with their current state.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         slots to look at, "<limit>" or "<limit>:<key>"; none: all that are set, paused, or
-                   have tasks waiting, up to 1,000
+ARGV[1...]         slots to look at, "<limit>" or "<limit>:<key>"; none: it returns only {slot, ...}, up to 1,000
+                   of those that are set, paused, or have tasks waiting
 
 Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wake_ms}, ...}
          own       1 when a limit of just that name is set, else 0
@@ -24,12 +24,11 @@ Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wak
 --- @include lib/make_ready
 --- @include lib/finalize_task
 local MOST = 1000
-local limits = get_limits()
 
 local function all_slots()
   local names, seen = {}, {}
   for _, some in ipairs({
-    redis.call('HKEYS', KEYS[1] .. 'limits'), redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1),
+    redis.call('HRANDFIELD', KEYS[1] .. 'limits', MOST), redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1),
     redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', 0, 'COUNT', MOST)[2],
   }) do
     for _, slot in ipairs(some) do
@@ -39,10 +38,10 @@ local function all_slots()
       end
     end
   end
-  table.sort(names)
   return names
 end
 
+if #ARGV == 0 then return all_slots() end
 local reply = { now }
-for _, slot in ipairs(#ARGV > 0 and ARGV or all_slots()) do reply[#reply + 1] = limits.describe(slot) end
+for _, slot in ipairs(ARGV) do reply[#reply + 1] = get_limits().describe(slot) end
 return reply

@@ -4,9 +4,10 @@ limits/release_waiting: starts tasks that a changed limit no longer holds back, 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit
-ARGV[2]  cursor    0 to begin, then what the last call returned
+ARGV[2]  cursor    0 to begin
+ARGV[3...]         none to begin; then cursor and these are what the last call returned
 
-Returns  the next cursor; "0" when all have been looked at
+Returns  {cursor, slot, ...}  slots that it has found and not woken yet; {"0"} when all have been looked at
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -18,10 +19,17 @@ Returns  the next cursor; "0" when all have been looked at
 local name = ARGV[1]
 -- first, as Redis allows it at maxmemory: a full Redis must be able to drain
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local page = redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', ARGV[2], 'COUNT', 100)
+local page = ARGV[3] and { ARGV[2], { unpack(ARGV, 3) } }
+  or redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', ARGV[2], 'COUNT', 100)
+local rest = { page[1] }
 for _, slot in ipairs(page[2]) do
-  if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then get_limits().wake(slot) end
+  if work_left <= 0 then
+    rest[#rest + 1] = slot
+  elseif slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then
+    get_limits().wake(slot)
+    work_left = work_left - 1
+  end
 end
 write_counters()
 write_events()
-return page[1]
+return rest

@@ -3,19 +3,20 @@ tasks/count_queue_page: counts a page of what a large queue holds.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  queue     its name
-ARGV[2]  where     line | park | due | lease: a ready list, tasks that wait for a limit, scheduled or running ones
-ARGV[3]  list      which ready list, or which slot of a limit; "" for due and lease
+ARGV[1]  queue     its name; "" unless it is a ready list or the token that is asked for
+ARGV[2]  where     line | park | due | lease: a ready list, or the tasks of all queues that wait for a limit, are
+                   scheduled or run; token: nothing
+ARGV[3]  list      which ready list, or which slot of a limit; otherwise ""
 ARGV[4]  from      "0", then what the page before returned
 
-Returns  {token, from, amount, bytes, {id, bytes, ...}}
-         token   changes with every change of the queue: pages with different tokens do not add up
+Returns  {token, from, amount, bytes, {queue, id, bytes, ...}}
+         token   changes with every change of the queue: pages add up only if it is the same before and after them
          from    of the next page, "" after the last
          amount  tasks that no other page counts, and their bytes
          {...}   tasks that another page may name as well: count each once
 
-Ready lists and tasks that wait for limits are read from their ends, and due from the latest moment, because claims and
-time remove entries at the other side: while the token stays the same no entry is missed.
+Ready lists are read from their ends, because claims remove entries at the other side: while the token stays the same
+no entry is missed. The other places are scanned, because other queues change them meanwhile.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -24,40 +25,31 @@ time remove entries at the other side: while the token stays the same no entry i
 --- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/count_queue
-local PAGE = 500
-local queue, from = ARGV[1], ARGV[4]
+local PAGE = 200
+local queue, where, from = ARGV[1], ARGV[2], ARGV[4]
 local amount, bytes, repeatable, next_page = 0, 0, {}, ''
 
-local function count_task(id, size, may_repeat)
+local function count_task(id, size, may_repeat, its_queue)
   if may_repeat then
-    repeatable[#repeatable + 1], repeatable[#repeatable + 2] = id, size
+    local at = #repeatable
+    repeatable[at + 1], repeatable[at + 2], repeatable[at + 3] = its_queue or queue, id, size
   else
     amount, bytes = amount + 1, bytes + size
   end
 end
 
-local function of_queue(task)
-  if task.queue == queue then count_task(task.id, task_bytes(task), ARGV[2] == 'lease') end
-end
-
-if ARGV[2] == 'line' then
+if where == 'line' then
   local last = -1 - tonumber(from)
   local entries = redis.call('LRANGE', KEYS[1] .. 'ready:' .. queue .. ':' .. ARGV[3], last - PAGE + 1, last)
   each_ready(entries, count_task)
   if #entries == PAGE then next_page = string.format('%.0f', from + PAGE) end
-elseif ARGV[2] == 'park' then
-  local entries = redis.call('ZREVRANGE', KEYS[1] .. 'limit-waiting:' .. ARGV[3], from, from + PAGE - 1)
-  each_waiting_for_limit(queue, entries, count_task)
-  if #entries == PAGE then next_page = string.format('%.0f', from + PAGE) end
-elseif ARGV[2] == 'due' then
-  local members = redis.call('ZREVRANGE', KEYS[1] .. 'due', from, from + PAGE - 1)
-  each_in_state(members, 'd', of_queue)
-  if #members == PAGE then next_page = string.format('%.0f', from + PAGE) end
-else
-  local page = redis.call('ZSCAN', KEYS[1] .. 'lease', from, 'COUNT', PAGE)
-  local members = {}
+elseif where ~= 'token' then
+  local key = where == 'park' and 'limit-waiting:' .. ARGV[3] or where
+  local page, members = redis.call('ZSCAN', KEYS[1] .. key, from, 'COUNT', PAGE), {}
   for i = 1, #page[2], 2 do members[#members + 1] = page[2][i] end
-  each_in_state(members, 'r', of_queue)
+  each_in_state(members, ({ park = 'q', due = 'd', lease = 'r' })[where], function(task)
+    count_task(task.id, task_bytes(task), true, task.queue)
+  end)
   if page[1] ~= '0' then next_page = page[1] end
 end
 return { queue_token(queue), next_page, amount, bytes, repeatable }

@@ -1,13 +1,17 @@
 --[[
-tasks/purge_queue: cancels the ready and scheduled tasks of a queue, a batch a call.
+tasks/purge_queue: cancels the ready and scheduled tasks of a queue, a page a call.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  queue     its name
 ARGV[2]  limit     how many at most, 1 to 1000
+ARGV[3...]         none to begin, then the places that the last call returned
 
-Returns  {cancelled, more}  more: 1 when the call should be repeated
+Returns  {cancelled, place, ...}
+         place     "<cursor> <key>": a scan that is not complete; none when the queue is purged
 
+Scheduled tasks and those that wait for a limit share their indexes with other queues. These are scanned only for as
+long as the queue's counters say that there is something to find.
 Running tasks continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
 --- @include lib/clock
@@ -16,11 +20,11 @@ Running tasks continue. Tasks that wait for others, or are suspended, are in no 
 --- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/all_ready_lists
 --- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
-local name, limit, cancelled = ARGV[1], tonumber(ARGV[2]), 0
+local SCAN_PAGE, LOOK_COST, SLOTS = 100, 0.1, 'limits-with-waiting'
+local name, left, cancelled = ARGV[1], tonumber(ARGV[2]), 0
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function cancel(id, state)
@@ -28,47 +32,59 @@ local function cancel(id, state)
   if not task or task.state ~= state or task.queue ~= name then return end
   remove_from_backlog(task)
   end_task(task, 'c', reason_json('cancelled', 'its queue was purged'), 'purged')
-  cancelled = cancelled + 1
+  cancelled, left = cancelled + 1, left - 1
 end
 
-local function cancel_ready(list)
-  local key = KEYS[1] .. 'ready:' .. name .. ':' .. list
-  while cancelled < limit do
-    local entry = redis.call('LPOP', key)
-    if not entry then return remove_from_ready_index(name, list) end
-    cancel(string.sub(entry, 1, 22), 'q')
-  end
-end
-
--- Cancels tasks that wait for a limit; those of other queues may be among them.
-local function cancel_limit_waiting(slot)
-  local at = 0
-  while cancelled < limit do
-    local entries = redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, at, at + 199)
-    if #entries == 0 then return end
-    local before = cancelled
-    for _, entry in ipairs(entries) do
-      if cancelled < limit then cancel(string.sub(entry, 1, 22), 'q') end
+local function purge_ready_lists()
+  while left > 0 do
+    local list = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, 0)[1]
+    if not list then return end
+    if string.sub(list, -1) == '~' then
+      list = list .. (redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1] or '')
     end
-    at = at + #entries - (cancelled - before)
+    local key, before = KEYS[1] .. 'ready:' .. name .. ':' .. list, cancelled
+    local entries = redis.call('LPOP', key, math.ceil(left)) or {}
+    for _, entry in ipairs(entries) do cancel(string.sub(entry, 1, 22), 'q') end
+    if redis.call('EXISTS', key) == 0 then remove_from_ready_index(name, list) end
+    left = left - LOOK_COST * (#entries - (cancelled - before) + 5)
   end
 end
 
-for _, slot in ipairs(redis.call('SMEMBERS', KEYS[1] .. 'limits-with-waiting')) do cancel_limit_waiting(slot) end
-while cancelled < limit do
-  local lists = ready_lists_of(name, limit)
-  if #lists == 0 then break end
-  for _, list in ipairs(lists) do cancel_ready(list) end
+local function has_any(counter)
+  write_counters()
+  return (redis.call('HGET', KEYS[1] .. 'queue:' .. name, counter) or '0') ~= '0'
 end
-local at = 0
-while cancelled < limit do
-  local ids = redis.call('ZRANGE', KEYS[1] .. 'due', at, at + 199)
-  if #ids == 0 then break end
-  local before = cancelled
-  for _, id in ipairs(ids) do
-    if #id == 22 and cancelled < limit then cancel(id, 'd') end
+
+-- Cancels the queue's tasks on a page of a ZSET. Returns the cursor to go on with, or nil at the end.
+local function purge_page(cursor, key, state)
+  local page, ids, keys = redis.call('ZSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE), {}, {}
+  for i = 1, #page[2], 2 do
+    local id = state == 'q' and string.sub(page[2][i], 1, 22) or page[2][i] -- longer members of due are no tasks
+    ids[#ids + 1], keys[#keys + 1] = id, KEYS[1] .. 't:' .. id
   end
-  at = at + #ids - (cancelled - before)
+  for i, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
+    if left <= 0 then return cursor end
+    if text and string.find(text, '\n' .. name .. ' ', 1, true) then cancel(ids[i], state) end
+  end
+  left = left - LOOK_COST * #ids
+  return page[1] ~= '0' and page[1] or nil
+end
+
+local places = ARGV[3] and { unpack(ARGV, 3) } or { '0 ' .. SLOTS, '0 due' }
+purge_ready_lists()
+while left > 0 and #places > 0 do
+  local cursor, key = string.match(table.remove(places), '^(%d+) (.*)$')
+  if not has_any(key == 'due' and 'scheduled' or 'ready') then
+    cursor = nil
+  elseif key == SLOTS then
+    local page = redis.call('SSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE)
+    for _, slot in ipairs(page[2]) do places[#places + 1] = '0 limit-waiting:' .. slot end
+    cursor = page[1] ~= '0' and page[1]
+  else
+    cursor = purge_page(cursor, key, key == 'due' and 'd' or 'q')
+  end
+  if cursor then table.insert(places, key == SLOTS and 1 or #places + 1, cursor .. ' ' .. key) end
+  left = left - 5 * LOOK_COST
 end
 flush_changes()
-return { cancelled, cancelled >= limit and 1 or 0 }
+return { cancelled, unpack(places) }

@@ -7,10 +7,11 @@ ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  mode      repair | look, as in tasks/repair_inconsistency
 ARGV[3...]         queues, at most 100
 
-Returns  {{queue, ...}, {queue, problem, ...}}
+Returns  {{queue, ...}, {queue, problem, ...}, handled}
          first   queues that were not counted completely, because more than ENTRIES_MAX entries would have been
-                 read: ask for one alone; if it is named again, count it with tasks/count_queue_page
+                 read: count them with tasks/count_queue_page
          second  problems, as returned by tasks/repair_inconsistency
+         handled how many of the queues it has looked at, at least one: ask again for the others
 
 Each counter is checked by itself: the running tasks of a large queue can be counted even if the ready ones cannot.
 ]]
@@ -20,12 +21,11 @@ Each counter is checked by itself: the running tasks of a large queue can be cou
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/all_ready_lists
 --- @include lib/make_ready
 --- @include lib/repair
 --- @include lib/count_queue
 --- @include lib/repair_counters
-local ENTRIES_MAX = 2000
+local ENTRIES_MAX, QUEUES_MAX = 300, 25
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -48,35 +48,52 @@ local function sums_of(key, state)
   return sums
 end
 
-local function ready_of(queue)
-  local lists, entries = ready_lists_of(queue), 0
+-- Returns the members of a ZSET, or nil if they are too many.
+local function members_of(key)
+  return fits(redis.call('ZCARD', KEYS[1] .. key)) and redis.call('ZRANGE', KEYS[1] .. key, 0, -1) or nil
+end
+
+-- Returns the tasks that wait for a limit as queue -> id -> bytes, or nil if they are too many.
+local function waiting_for_limits()
+  if not fits(redis.call('SCARD', KEYS[1] .. 'limits-with-waiting')) then return nil end
+  local by_queue = {}
+  for _, slot in ipairs(redis.call('SMEMBERS', KEYS[1] .. 'limits-with-waiting')) do
+    local entries = members_of('limit-waiting:' .. slot)
+    if not entries then return nil end
+    each_in_state(entries, 'q', function(task)
+      by_queue[task.queue] = by_queue[task.queue] or {}
+      by_queue[task.queue][task.id] = task_bytes(task)
+    end)
+  end
+  return by_queue
+end
+
+-- sizes: id -> bytes of its tasks that wait for a limit.
+local function ready_of(queue, sizes)
+  local lists = members_of('ready-index:' .. queue)
+  if not lists then return nil end
   for _, list in ipairs(lists) do
-    entries = entries + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+    local tenants = string.sub(list, -1) ~= '~' and { '' } or members_of('fair:' .. queue .. ':' .. list)
+    if not tenants then return nil end
+    for _, tenant in ipairs(tenants) do
+      local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant
+      if not fits(redis.call('LLEN', key)) then return nil end
+      each_ready(redis.call('LRANGE', key, 0, -1), function(id, size) sizes[id] = size end)
+    end
   end
-  local slots = redis.call('SMEMBERS', KEYS[1] .. 'limits-with-waiting')
-  for _, slot in ipairs(slots) do entries = entries + redis.call('ZCARD', KEYS[1] .. 'limit-waiting:' .. slot) end
-  if not fits(entries) then return nil end
-  local sum, seen = { amount = 0, bytes = 0 }, {}
-  local function each(id, size)
-    if seen[id] then return end
-    seen[id] = true
-    sum.amount, sum.bytes = sum.amount + 1, sum.bytes + size
-  end
-  for _, list in ipairs(lists) do
-    each_ready(redis.call('LRANGE', KEYS[1] .. 'ready:' .. queue .. ':' .. list, 0, -1), each)
-  end
-  for _, slot in ipairs(slots) do
-    each_waiting_for_limit(queue, redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, -1), each)
-  end
+  local sum = { amount = 0, bytes = 0 }
+  for _, size in pairs(sizes) do sum.amount, sum.bytes = sum.amount + 1, sum.bytes + size end
   return sum
 end
 
 local NONE = { amount = 0, bytes = 0 }
 local running, scheduled = sums_of('lease', 'r'), sums_of('due', 'd')
-local large = {}
+local parked, large = waiting_for_limits(), {}
 for i = 3, #ARGV do
   local queue = ARGV[i]
-  local ready = ready_of(queue)
+  local ready = parked and ready_of(queue, parked[queue] or {})
+  -- it may fit at the beginning of the next call
+  if i > 3 and parked and not ready then return { large, findings, i - 3 } end
   local later = scheduled and (scheduled[queue] or NONE)
   repair_counters(queue, {
     ready = ready and ready.amount,
@@ -85,5 +102,6 @@ for i = 3, #ARGV do
     bytes = ready and later and ready.bytes + later.bytes,
   })
   if not (ready and later and running) then large[#large + 1] = queue end
+  if i - 2 == QUEUES_MAX then return { large, findings, i - 2 } end
 end
-return { large, findings }
+return { large, findings, #ARGV - 2 }

@@ -23,13 +23,17 @@ living worker runs twice. What it claims after a page was read is left to the ne
 --- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
-local PAGE = 500
+local PAGE, FIRST_PAGE_AGAIN = 100, '-1'
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local crash = ARGV[4] == 'crash'
-local page = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[3], 'COUNT', PAGE)
+local page = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[3] == FIRST_PAGE_AGAIN and '0' or ARGV[3], 'COUNT', PAGE)
 local released = 0
 for i = 1, #page[2], 2 do
+  if released >= work_left then
+    page[1] = ARGV[3] == '0' and FIRST_PAGE_AGAIN or ARGV[3]
+    break
+  end
   local member = page[2][i]
   local task = load_record(string.sub(member, 1, 22))
   local held = task and task.state == 'r' and task.fence == string.sub(member, 24)

@@ -14,9 +14,9 @@ ARGV[3...]         suspects, at most 1000, each: kind, subject
          dead      an id: whether it is a dead letter
          cancel    an id: whether it is running
          payload, saved, steps, need, children, spawned, needs  an id: whether its task exists
-         flow      an id: whether its counters are right, unless it has more than 20,000 tasks, and whether
+         flow      an id: whether its counters are right, unless it has more than 250 tasks, and whether
                    the right indexes list it
-         left      <id> <token> <open>: whether so many tasks of a flow are unfinished, see flows/count_unfinished_page
+         left      <id> <token> <open> <lost>: whether a flow has so many, see flows/count_unfinished_page
          ripple    an id: whether the rest of its edges will be fired
          orphan    <id> <edges into it> <id>,...: whether any of its parents continues
          waiting   an id: whether it waits

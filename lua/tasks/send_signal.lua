@@ -9,7 +9,7 @@ ARGV[3]  keep_ms   how long tasks that wait later get it as well, see lib/signal
 ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
 
 Returns  {resumed, more}
-         resumed   how many tasks this call has resumed, at most 100
+         resumed   how many tasks this call has resumed, at most 40
          more      1 when others still wait: call again
          {"full"}  1,000 signals of that name are kept already: nothing was changed
 
@@ -26,7 +26,7 @@ stored under the nonce.
 --- @include lib/suspend
 --- @include lib/finalize_task
 local waits = get_waits()
-local PAGE = 100
+local PAGE = 40
 local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]

@@ -43,7 +43,8 @@ class LeaderFallback(ShardService):
             return CHECK_S
         due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:
-            await term.run(reclaim_expired(shard, limit=LIMIT))
+            reclaimed = await term.run(reclaim_expired(shard, limit=LIMIT))
+            due_in_s = 0.0 if reclaimed.count == LIMIT else due_in_s
         pause_s = await self._scheduler.run_on_shard(term, shard)
         return pause_s if due_in_s else 0.0
 

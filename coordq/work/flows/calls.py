@@ -8,14 +8,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
-from coordq.work.flows.encoding import PAGE_STEPS_MAX, FlowEncoder, StagedAddition, encode_addition
+from coordq.work.flows.encoding import PAGE_BYTES_MAX, FlowEncoder, StagedAddition, encode_addition
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.calls.enqueue import TaskRequest
 from coordq.work.tasks.model import BY_LETTER
 
-PAGE: Final = 500
 SHOWN_MAX: Final = 12
 """Tasks of a cycle that an error message names."""
 
@@ -67,7 +66,7 @@ def add_tasks(
 ) -> Iterator[Call[None]]:
     """The calls that add tasks and edges to a running flow: all of them, or none.
 
-    Up to 500 tasks take one call. More tasks are staged, 500 in a call, and the last call adds
+    A few small tasks take one call. More tasks are staged by pages, and the last call adds
     them. Tasks and edges that exist already are ignored.
 
     edges: edges into tasks that still wait, each with its child. added_by: `id|fence` of the task
@@ -77,7 +76,7 @@ def add_tasks(
     Conflict (for a child that has started) and Refused (dependency-cycle).
     """
     staging_id = ""
-    if len(steps) > PAGE_STEPS_MAX:
+    if len(steps) > SMALL_PAGE or sum(len(step.args) for step in steps[1:]) > PAGE_BYTES_MAX:
         staging = StagedAddition(flow_id, steps, edges)
         yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
         staging_id = staging.id
@@ -203,7 +202,11 @@ class PageResult:
 
 
 def cancel(
-    flow_id: str, *, offset: int = 0, limit: int = PAGE, reason: str = "its flow was cancelled"
+    flow_id: str,
+    *,
+    offset: int = 0,
+    limit: int = SMALL_PAGE,
+    reason: str = "its flow was cancelled",
 ) -> Call[PageResult]:
     """Cancel a page of the tasks of a flow; repeat it until there are no more.
 
@@ -230,7 +233,7 @@ def cancel(
     return Call("flows/cancel", shard_of(flow_id), args, read)
 
 
-def retry(flow_id: str, *, retry_id: str, limit: int = PAGE) -> Call[PageResult]:
+def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE) -> Call[PageResult]:
     """Retry a page of the tasks that did not succeed; repeat it until there are no more.
 
     retry_id: a new id, the same for all calls of one retry. The reply raises
@@ -255,7 +258,7 @@ def retry(flow_id: str, *, retry_id: str, limit: int = PAGE) -> Call[PageResult]
     return Call("flows/retry", shard_of(flow_id), (flow_id, retry_id, limit), read)
 
 
-def delete(flow_id: str, *, limit: int = PAGE) -> Call[PageResult]:
+def delete(flow_id: str, *, limit: int = SMALL_PAGE) -> Call[PageResult]:
     """Delete a page of an ended flow; repeat it until there is no more.
 
     The reply raises Conflict if the flow has not ended.

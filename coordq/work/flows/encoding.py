@@ -16,9 +16,9 @@ from coordq.engine.call import Argument
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
-PAGE_STEPS_MAX: Final = 500
+PAGE_STEPS_MAX: Final = 100
 """Steps in one call."""
-PAGE_BYTES_MAX: Final = 4 * 2**20
+PAGE_BYTES_MAX: Final = 128 * 1024
 """A page ends when its arguments and edges take more than this."""
 EDGE_BYTES: Final = 100
 """Estimated size of an edge."""

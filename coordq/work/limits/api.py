@@ -11,11 +11,11 @@ from typing import Any
 from coordq.base.number_validation import is_number
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import chunks
+from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.errors import InvalidInput, NotFound
 from coordq.work.limits import calls
 from coordq.work.limits.calls import LimitView
-from coordq.work.limits.model import LIMITS_SHARD, PERIOD_MAX_S, encode_limit_name, make_limit
+from coordq.work.limits.model import PERIOD_MAX_S, encode_limit_name, make_limit
 
 
 class AsyncLimitsAPI(AsyncAPIBase):
@@ -47,9 +47,9 @@ class AsyncLimitsAPI(AsyncAPIBase):
 
     async def _wake(self, name: str) -> None:
         for shard in range(self._shards):
-            cursor = await self._engine.run(calls.release_waiting(shard, name))
-            while cursor != "0":
-                cursor = await self._engine.run(calls.release_waiting(shard, name, cursor))
+            rest = await self._engine.run(calls.release_waiting(shard, name))
+            while rest:
+                rest = await self._engine.run(calls.release_waiting(shard, name, rest))
 
     async def get(self, name: str, /) -> LimitView:
         """Returns a limit, or one key of it, as it is now. Raises NotFound (limit-not-found)."""
@@ -115,10 +115,10 @@ def _ms(seconds: Any) -> int | None:
 
 async def list_limits(engine: AsyncEngine, *slots: str) -> list[LimitView]:
     """Reads these limits, or all that are set, paused or waited for."""
-    parts = await engine.run(calls.get_limits(LIMITS_SHARD, *slots))
-    known = {part.slot for part in parts}
-    for shard in range(1, engine.shards):
-        parts += await engine.run(calls.get_limits(shard, *slots))
-    for some in chunks(sorted({part.slot for part in parts} - known)):
-        parts[:0] = await engine.run(calls.get_limits(LIMITS_SHARD, *map(encode_limit_name, some)))
+    wanted, parts = set(slots), []
+    for shard in range(0 if slots else engine.shards):
+        wanted.update(await engine.run(calls.list_slots(shard)))
+    for shard in range(engine.shards):
+        for some in chunks(sorted(wanted), SMALL_PAGE):
+            parts += await engine.run(calls.get_limits(shard, *some))
     return calls.merge_limits(parts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote
@@ -97,12 +98,13 @@ def delete_limit(shard: int, name: str) -> Call[bool]:
     return Call("limits/set", shard, (name, ""), lambda reply: reply == 1)
 
 
-def release_waiting(shard: int, name: str, cursor: str = "0") -> Call[str]:
+def release_waiting(shard: int, name: str, rest: Sequence[bytes] = ()) -> Call[list[bytes]]:
     """Let a page of the tasks that wait for a limit try again.
 
-    The reply is the next cursor; "0": the end.
+    The reply is the `rest` of the next call, and empty at the end.
     """
-    return Call("limits/release_waiting", shard, (name, cursor), lambda reply: reply.decode())
+    args = (name, *(rest or [b"0"]))
+    return Call("limits/release_waiting", shard, args, lambda left: [] if left == [b"0"] else left)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
@@ -113,8 +115,15 @@ def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
     return Call("limits/pause", shard, (name, -1 if ms is None else ms), _none_if_negative)
 
 
+def list_slots(shard: int) -> Call[list[str]]:
+    """Name up to 1,000 limits of one shard that are set, paused or waited for."""
+    return Call(
+        "limits/get", shard, (), lambda reply: [one.decode(errors="replace") for one in reply]
+    )
+
+
 def get_limits(shard: int, *slots: str) -> Call[list[LimitView]]:
-    """Read these limits on one shard, or all that are set, paused or waited for."""
+    """Read one or more limits on one shard."""
     return Call(
         "limits/get",
         shard,

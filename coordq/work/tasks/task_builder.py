@@ -109,14 +109,25 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
     return options_of_item
 
 
+def weight_of(request: TaskRequest, previous: TaskRequest) -> int:
+    """Returns what a request costs Redis after `previous`, in tasks without options."""
+    template = request.template
+    if template is not previous.template:
+        return 12
+    spec = template.spec
+    return 3 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 1
+
+
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
-    A call has at most 500 requests and about 1 MiB.
+    A call has at most 500 requests and about 1 MiB. It has fewer if they have timers or differ in
+    their options, except with on_full="reject", which refuses a call as a whole.
     """
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
     sizes: dict[tuple[int, str, BatchKey], int] = {}
+    weights: dict[tuple[int, str, BatchKey], int] = {}
     template, key = None, (0, "", (False, False))
     for at, request in enumerate(requests):
         if (
@@ -126,10 +137,12 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             key = shard, template.on_full, template.batch_key
         places = open_.get(key)
-        if places is None or len(places) == BULK_MAX or sizes[key] > BATCH_BYTES:
+        if places is None or weights[key] >= BULK_MAX or sizes[key] > BATCH_BYTES:
             places = open_[key] = []
-            sizes[key] = 0
+            sizes[key] = weights[key] = 0
             done.append((key[1], places))
+        is_weighed = places and key[1] != "reject"
+        weights[key] += weight_of(request, requests[places[-1]]) if is_weighed else 1
         places.append(at)
         sizes[key] += len(request.args)
     return done
@@ -146,6 +159,10 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
     def size(self, request: TaskRequest) -> int:
         """Returns the size of the arguments."""
         return len(request.args)
+
+    def weight(self, request: TaskRequest, previous: TaskRequest | None) -> int:
+        """Returns more than 1 for a task with timers, or with other options than the last."""
+        return weight_of(request, previous) if previous else 1
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""

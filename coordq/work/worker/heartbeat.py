@@ -48,8 +48,8 @@ from coordq.work.worker.shared_claim_table import ClaimRecord
 
 CHUNK: Final = 500
 """Claims in one call."""
-RECLAIM_LIMIT: Final = 100
-RECLAIMS_MAX: Final = 50
+RECLAIM_LIMIT: Final = 40
+RECLAIMS_MAX: Final = 125
 RETRY_S: Final = 0.3
 COUNTERS: Final = frozenset(
     ("running", "succeeded", "failed", "held_ms", "worked_ms", "waits", "runs", "by_agent")

@@ -16,7 +16,7 @@ from coordq.work.tasks.calls.maintenance import promote_due
 IDLE_S: Final = 1.0
 """It checks at least so often, for tasks that were scheduled after the last check."""
 
-LIMIT: Final = 200
+LIMIT: Final = 40
 _log = logging.getLogger("coordq.supervisor")
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import ClassVar, Final
 
+from coordq.engine.call import SMALL_PAGE
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService, Work
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.flows.status.calls import cleanup as cleanup_flows
 from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup
 
-LIMIT: Final = 200
-PAGE_PAUSE_S: Final = 0.1
+LIMIT: Final = SMALL_PAGE
+PAGE_PAUSE_S: Final = 0.02
 """Pause between two pages, so that Redis can serve others."""
 WALK_EVERY_S: Final = 60.0
 

@@ -83,12 +83,12 @@ IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
 ACTIVE_MS: Final = 60_000
 """For so long after it has asked for a task, a claimant counts as active."""
-RECLAIM_MAX: Final = 100
+RECLAIM_MAX: Final = 40
 """As many expired leases as tasks/list_ready_routes looks at."""
 FULL_DELAY_MS: Final = 1000
 """A task that found no room, or no blob store that works, is tried again after so long."""
 MARKERS_MAX: Final = 500
-ROUNDS_MAX: Final = 100
+ROUNDS_MAX: Final = 1000
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""

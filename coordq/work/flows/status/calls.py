@@ -9,11 +9,11 @@ from typing import Any, Final
 from coordq.base.ids import is_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_each
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call
 from coordq.errors import FlowNotFound
 from coordq.work.flows.status.view import EdgeView, FlowView, StepView, read_flow, read_step
 
-PAGE_MAX: Final = 500
+PAGE_MAX: Final = 100
 """Flows on a page of a list."""
 
 
@@ -125,7 +125,9 @@ class FlowCleanupPage:
     """Time until the next flow expires; 0 if there is more to delete now, None if no flow will."""
 
 
-def cleanup(shard: int, *, limit: int = 200, epoch: int | None = None) -> Call[FlowCleanupPage]:
+def cleanup(
+    shard: int, *, limit: int = SMALL_PAGE, epoch: int | None = None
+) -> Call[FlowCleanupPage]:
     """Delete a page of a flow whose ttl is over, or that was not started within an hour.
 
     epoch: the epoch of the leader; None for other callers. The reply raises StaleEpoch.

@@ -170,9 +170,10 @@ class TasksAPI(TaskListAPI):
     ) -> builtins.list[TaskHandle[Any]]:
         """Enqueues `(name, args)` or `(name, args, options)` items, up to 500 in a call.
 
-        Returns the handles in order. With on_full="reject" each call is all or nothing. Raises the
-        errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
-        confirmed. `depends_on` holds for all items.
+        Returns the handles in order. Items with timers or differing options take more calls, except
+        with on_full="reject", where each call is all or nothing. Raises the errors of `enqueue`;
+        NotReplicated, after all were enqueued, names the ids that no replica confirmed.
+        `depends_on` holds for all items.
         """
         with tracing.sending("enqueue", options.get("queue")) as note:
             if "depends_on" in options:
@@ -183,7 +184,12 @@ class TasksAPI(TaskListAPI):
                     if len(request.args) > PAYLOAD_MAX:
                         requests[at] = blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
-                replies = self._engine.run_many(batch_calls(requests, batches))
+                calls = batch_calls(requests, batches)
+                shards = {shard_of(requests[places[0]].id) for _, places in batches}
+                if len(requests) <= enqueue.BULK_MAX and len(shards) < len(batches):
+                    replies = [self._engine.run(call) for call in calls]  # keeps the order
+                else:
+                    replies = self._engine.run_many(calls)
                 results = self._collect_results(requests, batches, replies)
                 enqueue.check_replicated(results)
             note(results)

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import (
     AuditReport,
@@ -77,8 +77,7 @@ class Audit:
 
     async def run(self) -> AuditReport:
         """Audits everything once. Raises StaleEpoch when another leader has taken over."""
-        listed: list[bytes] = await self._command("SMEMBERS", keys.queues(self.root))
-        queues = {name.decode(errors="replace") for name in listed}
+        queues = await self._members("SSCAN", keys.queues(self.root))
         dependencies = DependencyAudit(self.root, self._command, self._records)
         await self._repair(await dependencies.begin())
         await self._check_keys(queues, dependencies)
@@ -101,7 +100,7 @@ class Audit:
             await self._after_step(self.report)
         return reply
 
-    async def _repair(self, suspects: Sequence[Suspect], *, size: int = PAGE) -> None:
+    async def _repair(self, suspects: Sequence[Suspect], *, size: int = SMALL_PAGE) -> None:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for some in chunks(suspects, size):
@@ -109,6 +108,13 @@ class Audit:
                 calls.repair_inconsistency(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
             )
             self.report.findings += found
+
+    async def _members(self, scan: str, key: str) -> set[str]:
+        """Returns the members of a SET (SSCAN) or a ZSET (ZSCAN)."""
+        found: set[str] = set()
+        async for flat in _scan(self._command, (scan, key)):
+            found.update(one.decode(errors="replace") for one in flat[:: 1 + (scan == "ZSCAN")])
+        return found
 
     async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         if not ids:
@@ -119,8 +125,7 @@ class Audit:
 
     async def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> None:
         """Reads all keys of the shard. Adds the queues that it meets to `queues`."""
-        members = await self._command("SMEMBERS", keys.routes(self.root))
-        routes = frozenset(member.decode(errors="replace") for member in members)
+        routes = frozenset(await self._members("SSCAN", keys.routes(self.root)))
         ready: dict[str, str] = {}
         async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
             page = calls.sort_keys(self.root, names)
@@ -166,8 +171,8 @@ class Audit:
 
     async def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
         """Checks the keys of a page that are no tasks."""
-        for kind in ("line", "slot", "park"):
-            await self._repair([(kind, rest) for rest in indexes.get(kind, ())])
+        for kind, size in (("line", SLOW_PAGE), ("slot", 1), ("park", 1)):
+            await self._repair([(kind, rest) for rest in indexes.get(kind, ())], size=size)
         await self._check_flows(indexes.get("flow", ()))
         for kind in ("payload", "saved", "need", "spawned", "needs"):
             for ids in chunks(indexes.get(kind, ())):
@@ -231,99 +236,102 @@ class Audit:
         """Recounts the queues, but not if a dry run found errors on which the counts depend."""
         if self.dry_run and self.report.findings:
             return
-        for some in chunks(queues, 100):
+        large: list[str] = []
+        while queues:
             counted = await self._call(
-                calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
-            )
-            self.report.findings += counted.findings
-            for name in counted.large:
-                await self._recount_large(name, alone=len(some) == 1)
-
-    async def _recount_large(self, queue: str, *, alone: bool) -> None:
-        """Recounts a queue that was too large to share a call, or for any single call."""
-        if not alone:
-            counted = await self._call(
-                calls.recount_queue(self.shard, [queue], epoch=self.epoch, dry_run=self.dry_run)
-            )
-            self.report.findings += counted.findings
-            if not counted.large:
-                return
-        for _ in range(TRIES):
-            token, sums = await self._count_pages(queue)
-            if not token:
-                continue
-            found = await self._call(
-                calls.set_queue_counters(
-                    self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.dry_run
+                calls.recount_queue(
+                    self.shard, queues[:100], epoch=self.epoch, dry_run=self.dry_run
                 )
             )
-            if found is not None:
-                self.report.findings += found
-                return
-        self.report.unsettled.append(queue)
+            self.report.findings += counted.findings
+            large += counted.large
+            queues = queues[counted.handled :]
+        for _ in range(TRIES):
+            large = await self._recount_large(large) if large else []
+        self.report.unsettled += large
+
+    async def _recount_large(self, queues: Sequence[str]) -> list[str]:
+        """Recounts queues page by page. Returns those that changed meanwhile.
+
+        The indexes that queues share are read once for all of them.
+        """
+        counts: dict[str, PagedCount] = {}
+        for queue in queues:
+            page = await self._call(calls.count_queue_page(self.shard, queue, "token", "", "0"))
+            counts[queue] = PagedCount(page.token)
+        slots = await self._members("SSCAN", keys.limits_with_waiting(self.root))
+        for where, slot in (("lease", ""), ("due", ""), *(("park", one) for one in slots)):
+            await self._count_pages(counts, "", where, slot)
+        changed: list[str] = []
+        for queue, count in counts.items():
+            for line in await self._ready_lists(queue):
+                await self._count_pages(counts, queue, "line", line)
+            found = await self._call(
+                calls.set_queue_counters(
+                    self.shard,
+                    queue,
+                    count.token,
+                    count.sums,
+                    epoch=self.epoch,
+                    dry_run=self.dry_run,
+                )
+            )
+            self.report.findings += found or []
+            changed += [queue] if found is None else []
+        return changed
 
     async def _check_flows(self, flows: Sequence[str]) -> None:
-        """Checks the counters of flows."""
-        await self._repair([("flow", one) for one in flows], size=SLOW_PAGE)
+        """Checks the counters of flows. Only small ones share a call."""
+        small: list[Suspect] = []
         for one in flows:
-            if await self._command("LLEN", keys.flow_ids(self.root, one)) > calls.COUNTED_MAX:
+            size = await self._command("LLEN", keys.flow_ids(self.root, one))
+            if size * SLOW_PAGE <= calls.COUNTED_MAX:
+                small.append(("flow", one))
+                continue
+            await self._repair([("flow", one)])
+            if size > calls.COUNTED_MAX:
                 await self._count_large_flow(one)
+        await self._repair(small, size=SLOW_PAGE)
 
     async def _count_large_flow(self, flow: str) -> None:
         """Counts a flow that is too large for one call, unless it keeps changing."""
         for _ in range(TRIES):
-            token, start, left = "", "0", 0
+            token, start, left, lost = "", "0", 0, 0
             while start:
                 page = await self._call(calls.count_unfinished_page(self.shard, flow, start))
                 if not page.token:
                     return
                 if page.token != (token or page.token):
                     break
-                token, start, left = page.token, page.after, left + page.unfinished
+                token, start = page.token, page.after
+                left, lost = left + page.unfinished, lost + page.lost
             else:
-                await self._repair([("left", f"{flow} {token} {left}")])
+                await self._repair([("left", f"{flow} {token} {left} {lost}")])
                 return
 
-    async def _count_pages(self, queue: str) -> tuple[str, dict[str, int]]:
-        """Counts a queue page by page. Returns the token of its state, and the sums.
-
-        The token is "" if the queue changed meanwhile.
-        """
-        places = [("lease", ""), ("due", "")]
-        sums = {where: PagedCount() for where in ("line", "park", "due", "lease")}
-        first = ""
-        while places:
-            where, line = places.pop()
-            start = "0"
-            while start:
-                page = await self._call(
-                    calls.count_queue_page(self.shard, queue, where, line, start)
-                )
-                if page.token != (first or page.token):
-                    return "", {}
-                sums[where].add(page)
-                start = page.after
-                if not first:
-                    first = page.token
-                    lines = await self._ready_lists(queue)
-                    places += [("line", one) for one in lines]
-                    slots = await self._command("SMEMBERS", keys.limits_with_waiting(self.root))
-                    places += [("park", one.decode(errors="replace")) for one in slots]
-        return first, {
-            "ready": sums["line"].count + sums["park"].count,
-            "scheduled": sums["due"].count,
-            "running": sums["lease"].count,
-            "bytes": sums["line"].size + sums["park"].size + sums["due"].size,
-        }
+    async def _count_pages(
+        self, counts: dict[str, PagedCount], queue: str, where: str, line: str
+    ) -> None:
+        """Adds the tasks of one place to `counts`. Stops if `queue` has changed; "": all queues."""
+        start = "0"
+        while start:
+            page = await self._call(calls.count_queue_page(self.shard, queue, where, line, start))
+            if queue and page.token != counts[queue].token:
+                return
+            if queue:
+                counts[queue].add(where, page.count, page.size)
+            for name, task_id, size in page.maybe_repeated:
+                if name in counts:
+                    counts[name].add_once(where, task_id, size)
+            start = page.after
 
     async def _ready_lists(self, queue: str) -> list[str]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
         lines: list[str] = []
-        heads = await self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
-        for line in (one.decode(errors="replace") for one in heads):
+        for line in await self._members("ZSCAN", keys.ready_index(self.root, queue)):
             if line.endswith("~"):
-                tenants = await self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
-                lines += [line + tenant.decode(errors="replace") for tenant in tenants]
+                tenants = await self._members("ZSCAN", keys.fair(self.root, queue, line))
+                lines += [line + tenant for tenant in tenants]
             else:
                 lines.append(line)
         return lines

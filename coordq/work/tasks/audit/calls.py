@@ -12,6 +12,7 @@ A waiting task that has no unfinished task before it will never start, and is a 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -48,7 +49,7 @@ _KINDS_BY_PREFIX: Final = {
 }
 
 _STATES_OF_INDEX: Final = {"lease": b"r", "cancel": b"r", "dead": b"f", "waiting": b"wp"}
-COUNTED_MAX: Final = 20_000
+COUNTED_MAX: Final = 250
 """Up to so many tasks of a flow `tasks/repair_inconsistency` counts in one step; for more there is
 `count_unfinished_page`."""
 KNOWN_MAX: Final = 200_000
@@ -248,7 +249,7 @@ def _findings(shard: int, flat: Sequence[bytes]) -> list[AuditFinding]:
 def repair_inconsistency(
     shard: int, suspects: Sequence[Suspect], *, epoch: int | None = None, dry_run: bool = False
 ) -> Call[list[AuditFinding]]:
-    """Check up to 500 suspects again, and repair what is wrong. The reply lists the errors.
+    """Check some suspects again, and repair what is wrong. The reply lists the errors.
 
     dry_run: repair nothing. epoch: the leader's; the reply then raises StaleEpoch.
     """
@@ -264,6 +265,8 @@ class QueueRecount:
     large: tuple[str, ...]
     """Queues that were too large to be counted completely."""
     findings: tuple[AuditFinding, ...]
+    handled: int
+    """How many of the queues were looked at, from the first."""
 
 
 def recount_queue(
@@ -272,10 +275,8 @@ def recount_queue(
     """Count up to 100 small queues, and correct wrong counters."""
 
     def read(reply: Any) -> QueueRecount:
-        large, flat = reply
-        return QueueRecount(
-            tuple(name.decode(errors="replace") for name in large), tuple(_findings(shard, flat))
-        )
+        large = tuple(name.decode(errors="replace") for name in reply[0])
+        return QueueRecount(large, tuple(_findings(shard, reply[1])), reply[2])
 
     args = (*_mode(epoch, dry_run=dry_run), *queues)
     return Call("tasks/recount_queue", shard, args, read)
@@ -292,25 +293,25 @@ class QueuePage:
     count: int
     size: int
     """Bytes of options and arguments."""
-    maybe_repeated: dict[bytes, int]
-    """Tasks that may also be on another page, with their bytes."""
+    maybe_repeated: list[tuple[str, bytes, int]]
+    """Queue, id and bytes of tasks that may also be on another page."""
 
 
 def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) -> Call[QueuePage]:
-    """Count a page of a queue.
+    """Count a page of a ready list, or of an index that all queues share.
 
-    where: line, park, due or lease. start: "0", then `QueuePage.after`.
+    where: line, park, due, lease, or token for nothing. start: "0", then `QueuePage.after`.
     """
 
     def read(reply: Any) -> QueuePage:
         token, after, amount, size, flat = reply
-        doubtful = dict(zip(flat[::2], map(int, flat[1::2]), strict=True))
+        queues = (name.decode(errors="replace") for name in flat[::3])
         return QueuePage(
             token.decode(errors="replace"),
             after.decode(errors="replace"),
             int(amount),
             int(size),
-            doubtful,
+            list(zip(queues, flat[1::3], flat[2::3], strict=True)),
         )
 
     return Call("tasks/count_queue_page", shard, (queue, where, line, start), read)
@@ -326,36 +327,39 @@ class FlowPage:
     after: str
     unfinished: int
     """Tasks that have not ended."""
+    lost: int
+    """Records that are gone or cannot be read."""
 
 
 def count_unfinished_page(shard: int, flow_id: str, start: str) -> Call[FlowPage]:
     """Count a page of a flow. start: "0", then `FlowPage.after`."""
 
     def read(reply: Any) -> FlowPage:
-        return FlowPage(
-            reply[0].decode(errors="replace"), reply[1].decode(errors="replace"), int(reply[2])
-        )
+        token, after = (word.decode(errors="replace") for word in reply[:2])
+        return FlowPage(token, after, reply[2], reply[3])
 
     return Call("flows/count_unfinished_page", shard, (flow_id, start), read)
 
 
 @dataclass(slots=True)
 class PagedCount:
-    """The sum of several pages."""
+    """The counters of a queue, as the sum of several pages."""
 
-    count: int = 0
-    size: int = 0
+    token: str
+    """The token of the queue before the first page."""
+    sums: Counter[str] = field(default_factory=Counter)
     seen: set[bytes] = field(default_factory=set)
 
-    def add(self, page: QueuePage) -> None:
-        """Add a page; tasks that another page has counted are left out."""
-        self.count += page.count
-        self.size += page.size
-        for task_id, size in page.maybe_repeated.items():
-            if task_id not in self.seen:
-                self.seen.add(task_id)
-                self.count += 1
-                self.size += size
+    def add(self, where: str, count: int, size: int) -> None:
+        """Add tasks that were found in a place, and their bytes."""
+        self.sums[{"lease": "running", "due": "scheduled"}.get(where, "ready")] += count
+        self.sums["bytes"] += 0 if where == "lease" else size
+
+    def add_once(self, where: str, task_id: bytes, size: int) -> None:
+        """Add a task, unless another page has named it."""
+        if task_id not in self.seen:
+            self.seen.add(task_id)
+            self.add(where, 1, size)
 
 
 def set_queue_counters(

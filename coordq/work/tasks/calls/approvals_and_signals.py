@@ -148,7 +148,7 @@ class SignalResult:
 def send_signal(
     shard: int, name: str, value: Any = None, *, ttl: float | timedelta = 0, nonce: str
 ) -> Call[SignalResult]:
-    """Send a signal to up to 100 tasks of a shard that wait for `name`.
+    """Send a signal to up to 40 tasks of a shard that wait for `name`.
 
     value: JSON that they receive. ttl: seconds (or a timedelta) during which tasks that wait later
         receive it too. nonce: the same for all pages and shards of one signal.

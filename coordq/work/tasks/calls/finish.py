@@ -10,7 +10,8 @@ from coordq.base.wording import format_decimal
 from coordq.engine.call import Argument, Call
 from coordq.work.tasks.calls.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
 
-OUTCOMES_MAX: Final = 200
+OUTCOMES_MAX: Final = 64
+"""Outcomes that a worker sends in one call; a third of it for tasks that cost Redis more."""
 LETTERS: Final = {
     "succeeded": "s",
     "retry": "t",
@@ -60,7 +61,7 @@ class FinishResult:
 def finish(
     shard: int, outcomes: Sequence[TaskOutcome], request: ClaimRequest | None = None
 ) -> Call[FinishResult]:
-    """Commit up to 200 outcomes, and claim what `request` asks for.
+    """Commit outcomes, and claim what `request` asks for.
 
     Repeating the call has no second effect.
     """

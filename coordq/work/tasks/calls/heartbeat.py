@@ -172,7 +172,7 @@ def unregister_worker(shard: int, worker: str) -> Call[bool]:
 
 
 def reclaim_expired(
-    shard: int, *, limit: int = 100, epoch: int | None = None
+    shard: int, *, limit: int = 40, epoch: int | None = None
 ) -> Call[ReclaimResult]:
     """Take back claims whose lease has expired.
 

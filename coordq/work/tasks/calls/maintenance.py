@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ def cleanup(
     *,
     dead_ms: int = 0,
     events_ms: int = 0,
-    limit: int = 200,
+    limit: int = SMALL_PAGE,
     epoch: int | None = None,
 ) -> Call[TaskCleanupPage]:
     """Delete what is too old, at most `limit` of each kind.
@@ -72,7 +72,7 @@ class PromoteResult:
     """What one call did."""
 
     count: int
-    """How many due entries were processed, at most 100."""
+    """How many due entries were processed, at most 50."""
     due_in_ms: int | None
     """Time until the next one is due; None: nothing is scheduled."""
 

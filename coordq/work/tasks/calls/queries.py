@@ -143,9 +143,9 @@ def read_completion(entry: bytes) -> tuple[str, Task]:
     return task_id.decode(), read_task(task_id.decode(), record)
 
 
-def by_shard(ids: Sequence[str]) -> list[list[str]]:
-    """Groups ids by shard, at most 500 in a group, as the Lua scripts take them."""
+def by_shard(ids: Sequence[str], size: int = 200) -> list[list[str]]:
+    """Groups ids by shard, at most `size` in a group, as the Lua scripts take them."""
     groups: dict[int, list[str]] = {}
     for task_id in ids:
         groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)
-    return [list(chunk) for group in groups.values() for chunk in chunks(group)]
+    return [list(chunk) for group in groups.values() for chunk in chunks(group, size)]

@@ -15,6 +15,7 @@ from coordq.base import features
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import SMALL_PAGE
 from coordq.engine.schema import read_time
 from coordq.errors import FlowNotFound, UnrecognizedData
 from coordq.work.tasks import arguments
@@ -90,7 +91,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
         done = 0
-        for group in by_shard(chosen):
+        for group in by_shard(chosen, SMALL_PAGE):
             answers = await requeue_and_warn(
                 self._engine, group, states=frozenset({TaskState.FAILED})
             )
@@ -122,7 +123,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         chosen = await self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0
         kept: dict[str, str] = {}
-        for group in by_shard(chosen):
+        for group in by_shard(chosen, SMALL_PAGE):
             deleted, needed = await self._engine.run(calls.delete_tasks(group))
             done += deleted
             kept |= needed

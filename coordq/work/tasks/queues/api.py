@@ -107,8 +107,9 @@ class AsyncQueuesAPI(AsyncAPIBase):
         await self.get(name)
         total = 0
         for shard in range(self._shards):
-            more = True
-            while more:
-                cancelled, more = await self._engine.run(calls.purge_queue(shard, name))
+            cancelled, rest = await self._engine.run(calls.purge_queue(shard, name))
+            total += cancelled
+            while rest:
+                cancelled, rest = await self._engine.run(calls.purge_queue(shard, name, rest))
                 total += cancelled
         return total

@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -187,12 +187,12 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
     return chosen
 
 
-def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, bool]]:
-    """Cancel ready and scheduled tasks. The reply is how many, and whether to call again."""
-    check_name("queue", name)
-    return Call(
-        "tasks/purge_queue", shard, (name, limit), lambda reply: (int(reply[0]), reply[1] == 1)
-    )
+def purge_queue(
+    shard: int, name: str, rest: Sequence[bytes] = (), *, limit: int = SMALL_PAGE
+) -> Call[tuple[int, list[bytes]]]:
+    """Cancel ready and scheduled tasks. The reply is how many, and the next `rest`, if any."""
+    args = (check_name("queue", name), limit, *rest)
+    return Call("tasks/purge_queue", shard, args, lambda reply: (int(reply[0]), reply[1:]))
 
 
 def get_queues(

@@ -25,6 +25,7 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.call import SMALL_PAGE
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.work.handlers.agent import Agent
@@ -217,7 +218,7 @@ class ChildMain:
             limits=self._recycling,
             claimant=self._name,
             lease_ms=settings.lease_ms,
-            chunk=max(1, -(-settings.concurrency // 4)),
+            chunk=min(SMALL_PAGE, -(-settings.concurrency // 4)),
             children=settings.processes,
             on_start=self._on_start,
             on_failure=self._on_failure,

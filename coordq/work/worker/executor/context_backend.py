@@ -21,7 +21,7 @@ from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.ids import child_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.errors import (
     BlobStoreUnavailable,
     BudgetExceeded,
@@ -187,7 +187,7 @@ class ContextBackend:
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
         """Keep tasks while the claim's task can run again. If the claim is lost, stop the run."""
         check_shards_exist(ids, self._engine.shards)
-        for page in chunks(ids):
+        for page in chunks(ids, SMALL_PAGE):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
         await self._flush_outbox(claim.id, ids)

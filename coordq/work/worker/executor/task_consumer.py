@@ -311,6 +311,11 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
+        if most > OUTCOMES_MAX // 3 and any(
+            active.claim.spec.is_costly or outcome.kind != "succeeded"
+            for active, outcome in self._outcomes[:most]
+        ):
+            most = OUTCOMES_MAX // 3
         batch = self._outcomes[:most]
         del self._outcomes[:most]
         self._woken = False

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Unpack
 from coordq.base import features
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import SMALL_PAGE
 from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, UnrecognizedData
@@ -89,7 +90,7 @@ class DeadLettersAPI(APIBase):
             ids, select_dead_letters(**filters), everything=everything, limit=limit
         )
         done = 0
-        for group in by_shard(chosen):
+        for group in by_shard(chosen, SMALL_PAGE):
             answers = requeue_and_warn(self._engine, group, states=frozenset({TaskState.FAILED}))
             done += answers.count("ok")
         return done
@@ -119,7 +120,7 @@ class DeadLettersAPI(APIBase):
         chosen = self._choose(ids, wanted, everything=everything, limit=limit)
         done = 0
         kept: dict[str, str] = {}
-        for group in by_shard(chosen):
+        for group in by_shard(chosen, SMALL_PAGE):
             deleted, needed = self._engine.run(calls.delete_tasks(group))
             done += deleted
             kept |= needed

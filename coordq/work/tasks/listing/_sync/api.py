@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 COUNT_MAX: Final = 5_000
 CANCEL_PASSES: Final = 3
-CANCEL_PAGES_MAX: Final = 1000
+CANCEL_PAGES_MAX: Final = 5000
 
 
 class TaskListAPI(APIBase):

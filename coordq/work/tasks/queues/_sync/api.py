@@ -106,8 +106,9 @@ class QueuesAPI(APIBase):
         self.get(name)
         total = 0
         for shard in range(self._shards):
-            more = True
-            while more:
-                cancelled, more = self._engine.run(calls.purge_queue(shard, name))
+            cancelled, rest = self._engine.run(calls.purge_queue(shard, name))
+            total += cancelled
+            while rest:
+                cancelled, rest = self._engine.run(calls.purge_queue(shard, name, rest))
                 total += cancelled
         return total
