@@ -20,6 +20,9 @@ local function make_edge_resolver(count_for_flow)
     local effect = effect_of(parent.ended, on, policy)
     if effect == 'met' and n ~= '' and n ~= '0' and (on ~= 's' or parent.ended == 's') then
       local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. child, 'c' .. n)
+      if tree and string.sub(parent.outcome or '', 1, 1) == '@' then -- see lib/outcome
+        parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
+      end
       if tree and not condition_holds(tree, parent.outcome) then effect = 'neutral' end
     end
     return { child = child, on = on, policy = policy, n = n, early = early == '!', parent = parent, effect = effect }
