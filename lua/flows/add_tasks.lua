@@ -191,7 +191,8 @@ local function last_of(task)
   return task
 end
 
--- Stores the edges of one parent. Those of a parent that has ended are added to `at_once`.
+-- Stores the edges of one parent. Those of a parent that has ended are added to `at_once`; or to its field paged, if
+-- there are many and they are the last in the parent's own list.
 local function add_edges(parent, texts, at_once)
   local task = known[parent]
   if task == false then
@@ -213,11 +214,14 @@ local function add_edges(parent, texts, at_once)
   if string.find(task.flags, 'y', 1, true) then return end
   local last = last_of(task)
   if not string.find(ENDED, last.state, 1, true) then return end
+  if #texts > work_left and task.state == 's' and option(task, 'f') and not option(task, 'a') then
+    return table.insert(at_once.paged, { task, #texts })
+  end
   for _, text in ipairs(texts) do at_once[#at_once + 1] = { task = last, text = text } end
 end
 
 local function write_edges(edges)
-  local by_parent, order, at_once = {}, {}, {}
+  local by_parent, order, at_once = {}, {}, { paged = {} }
   for _, edge in ipairs(edges) do
     if edge.n == '?' then edge.n = count_edge(edge) end
     if not by_parent[edge.parent] then
@@ -378,6 +382,7 @@ local function add_all()
   local at_once = write_edges(edges)
   if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
   if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
+  for _, last in ipairs(is_retrying and {} or at_once.paged) do get_flows().fire_last(last[1], last[2]) end
   keep_parents(edges)
   return { 'ok' }
 end

@@ -4,7 +4,9 @@ lib/propagate_completion: tells the end of a task to the tasks that wait for it,
 lib/finalize_task collects ended tasks that have children or a flow, and `propagate_completions()` does the rest:
 it fires edges (lib/edge_rules), releases children, ends those that shall not run, and updates the flow's counters. It
 works in rounds and never recursively. When lib/work_budget is used up, the due member e<id> continues at once,
-and HASH edge-progress stores how far it had come: "<edges done> <status>". Every script that ends tasks calls
+and HASH edge-progress stores how far it had come: "<edges done> <status>". The status is a capital for a failure: its
+flow does not end before it is known whether that was handled, and counts it in the field undecided.
+Every script that ends tasks calls
 `flush_changes()` last, or `propagate_completions()` before it claims tasks.
 
 Flags of a record: m LIST children:<id> holds edges; n HASH pending-parents:<id> counts its own; z its end was
@@ -93,7 +95,12 @@ local function make_flows()
   end
 
   local function continue_later(parent)
-    local status = parent.is_handled and 't' or parent.is_passed_on and 'p' or '-'
+    local status = parent.is_handled and 't' or parent.is_passed_on and 'p' or 'n'
+    if not parent.resumed and (parent.failed or parent.ended == 'c') then
+      parent.is_undecided = true
+      count_for_flow(parent.flow, 'undecided', 1)
+    end
+    if parent.is_undecided then status = string.upper(status) end
     redis.call('HSET', KEYS[1] .. 'edge-progress', parent.id, parent.edges_done .. ' ' .. status)
     redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. parent.id)
     if parent.task then
@@ -125,6 +132,10 @@ local function make_flows()
     local task = parent.task
     if not task then return end
     if parent.resumed then get_retention().review(task.id) end
+    if parent.is_undecided then
+      count_for_flow(parent.flow, 'undecided', -1)
+      count_for_flow(parent.flow, 'left', 0)
+    end
     if parent.failed or is_cancelled_step(parent) then
       if string.find(task.flags, 'a', 1, true) then parent.is_handled = true end
       if not parent.is_handled and not parent.is_passed_on then count_unhandled(parent) end
@@ -247,7 +258,8 @@ local function make_flows()
   local function end_if_done(flow, left)
     local key = KEYS[1] .. 'flow:' .. flow
     local facts = redis.call('HMGET', key, 'state', 'cancel', 'unhandled', 'name', 'mailbox', 'ttl_s', 'callbacks',
-      'outcome', 'requeued', 'firing')
+      'outcome', 'requeued', 'firing', 'undecided')
+    if (tonumber(facts[11] or 0) or 0) > 0 and not facts[2] then return end
     local ids, outcome, requeued, firing = unpack(facts, 7, 10)
     local callbacks = facts[1] == 'running' and not firing and only_callbacks(ids or '', left)
     if not callbacks then return end
@@ -357,7 +369,8 @@ local function make_flows()
     if not edges_done then return nil end
     local parent = task and parent_from(task) or { id = id, ended = 's', flow = id }
     parent.edges_done, parent.resumed = tonumber(edges_done), true
-    parent.is_handled, parent.is_passed_on = status == 't', status == 'p'
+    parent.is_handled, parent.is_passed_on = string.lower(status) == 't', string.lower(status) == 'p'
+    parent.is_undecided = status ~= string.lower(status)
     return parent
   end
 
@@ -402,6 +415,16 @@ local function make_flows()
   end
 
   flows.ending_of = resolver.ending_of
+
+  -- Fires the last edges of a step that has succeeded, as far as this call may.
+  function flows.fire_last(task, amount)
+    local parent = parent_from(task)
+    for _, source in ipairs(edge_sources_of(task, {})) do
+      parent.edges_done = parent.edges_done + (type(source) == 'string' and redis.call('LLEN', source) or #source)
+    end
+    parent.edges_done, parent.resumed = parent.edges_done - amount, true
+    flows.propagate({ parent })
+  end
 
   -- New tasks: those in `free` wait for nothing; `ended`: edges from tasks that have ended, {task, text}.
   function flows.add_tasks(flow, free, ended)

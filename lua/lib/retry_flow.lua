@@ -191,7 +191,7 @@ local function make_retry(flow, flows)
     redis.call('PERSIST', KEYS[1] .. 'children:' .. flow)
     redis.call('HSET', key, 'state', 'retrying', 'retried', nonce, 'at', 0, 'left', 0, 'failed', 0, 'handled', 0,
       'cancelled', 0, 'skipped', 0, 'unhandled', 0)
-    redis.call('HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial', 'edges_at')
+    redis.call('HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial', 'edges_at', 'undecided')
     redis.call('ZREM', KEYS[1] .. 'due', 'r' .. flow)
     clear_edge_progress(flow)
     redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)

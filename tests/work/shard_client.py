@@ -191,7 +191,8 @@ class ShardClient:
 
     def purge(self, name: str = "default", limit: int = 500) -> tuple[int, bool]:
         """Cancel waiting tasks. Returns how many, and whether to call again."""
-        return self.engine.run(queue.purge_queue(self.shard, name, limit=limit))
+        cancelled, rest = self.engine.run(queue.purge_queue(self.shard, name, limit=limit))
+        return cancelled, bool(rest)
 
     def stats(self) -> queue.NamespaceStats:
         """Statistics of the namespace."""

@@ -113,11 +113,6 @@ class TaskSpec:
         return self.inherited_budgets + (() if self.budget is None else (task_id,))
 
     @property
-    def is_costly(self) -> bool:
-        """Whether its claim and its end cost Redis several times what those of a plain task do."""
-        return bool(self.flow or self.limits or self.tenant or self.parent)
-
-    @property
     def route(self) -> str:
         """What a worker must serve to take it: the task's name, and its requirement if any."""
         return route(self.name, self.role, self.capabilities)

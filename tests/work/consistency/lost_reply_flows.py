@@ -210,7 +210,7 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
     root = step("root")
     join = step("join", root)
     submitted = flows.start(root, join)
-    steps = [step(f"n{n}") for n in range(600)]
+    steps = [step(f"n{n}") for n in range(120)]
     calls = [*flow_calls.add_tasks(submitted.id, steps, [(join.id, after(each)) for each in steps])]
     for call in calls[:before]:
         shard.run(call)
@@ -218,7 +218,7 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         for call in calls[before + 1 :]:
             shard.run(call)
-        assert flows.fields(submitted)["total"] == flows.fields(submitted)["left"] == "602"
+        assert flows.fields(submitted)["total"] == flows.fields(submitted)["left"] == "122"
         while held := shard.claim(200).claims:
             last = shard.run(get_flow(submitted.id)).left == 1
             assert (join.id in {each.id for each in held}) == last

@@ -20,7 +20,7 @@ def set_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     """There is one limit."""
 
     def check(_: Any) -> None:
-        assert [view.slot for view in shard.run(calls.get_limits(0))] == ["openai"]
+        assert shard.run(calls.list_slots(0)) == ["openai"]
 
     return calls.set_limit(0, model.make_limit("openai", rate="5/s")), check
 
@@ -31,7 +31,7 @@ def delete_limit(shard: ShardClient) -> tuple[Call[Any], Check]:
     allow(shard, "openai", concurrency=1)
 
     def check(_: Any) -> None:
-        assert shard.run(calls.get_limits(0)) == []
+        assert shard.run(calls.list_slots(0)) == []
 
     return calls.delete_limit(0, "openai"), check
 
@@ -69,8 +69,8 @@ def release_waiting(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.claim(5)
     shard.run(calls.set_limit(0, model.make_limit("openai", concurrency=3)))
 
-    def check(cursor: Any) -> None:
-        assert cursor == "0"
+    def check(rest: Any) -> None:
+        assert rest == []
         assert len(shard.claim(5).claims) == 2
         assert get_limit(shard, "openai").waiting == 2
 
@@ -85,7 +85,7 @@ def get_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(views: Any) -> None:
         assert [view.slot for view in views] == ["openai"]
 
-    return calls.get_limits(0), check
+    return calls.get_limits(0, "openai"), check
 
 
 @case

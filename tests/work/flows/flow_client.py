@@ -13,6 +13,7 @@ from coordq.work.flows import calls
 from coordq.work.flows.condition_parser import parse
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.model import read_task
 from coordq.work.tasks.options import DEFAULTS, make_template
 from tests.work.shard_client import ShardClient, error_body
@@ -79,8 +80,14 @@ class FlowClient:
             task.reason or "", task.state.value
         )
 
+    def settle(self) -> None:
+        """Do what earlier calls have left for later, as workers and the supervisor do."""
+        while self.shard.run(promote_due(self.shard.shard)).due_in_ms == 0:
+            pass
+
     def take(self) -> dict[str, Claim]:
         """Claim all ready steps, and return the claims by key."""
+        self.settle()
         claimed = self.shard.claim(1000, served=STEP_TASK_NAMES).claims
         return {json.loads(each.args)["key"]: each for each in claimed}
 

@@ -62,10 +62,11 @@ Ask = Callable[[str, str], bool]
 @pytest.fixture(scope="module")
 def ask_redis(redis_url: str) -> Iterator[Ask]:
     """`condition_holds` of lua/lib/condition.lua: (tree as JSON, result as JSON) -> bool."""
-    library = scripts.lua_root() / "lib" / "condition.lua"
-    source = (
-        f"{Path(str(library)).read_text()}\nreturn condition_holds(ARGV[1], ARGV[2]) and 1 or 0"
+    folder = Path(str(scripts.lua_root())) / "lib"
+    libraries = "".join(
+        (folder / name).read_text() for name in ("work_budget.lua", "condition.lua")
     )
+    source = f"{libraries}return condition_holds(ARGV[1], ARGV[2]) and 1 or 0"
     with redis.Redis.from_url(redis_url) as client:
         script = client.register_script(source)
         yield lambda tree, result: script(args=[tree, result]) == 1

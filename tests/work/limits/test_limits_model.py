@@ -159,7 +159,8 @@ class LimitsMachine(RuleBasedStateMachine):
     @invariant()
     def nobody_waits_for_nothing(self) -> None:
         """A running task holds what the waiting ones need, or time will release them."""
-        for view in self.shard.run(calls.get_limits(0)):
+        slots = self.shard.run(calls.list_slots(0))
+        for view in self.shard.run(calls.get_limits(0, *slots)) if slots else ():
             if view.waiting and view.next_start_ms is not None:
                 due = self.shard.execute("ZSCORE", self.shard.key("due"), f"l{view.slot}")
                 assert due is not None, view

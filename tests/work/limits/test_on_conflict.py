@@ -137,7 +137,7 @@ def test_a_paused_queue_starts_nothing_though_its_limit_has_room(shard: ShardCli
     """Both have to allow it."""
     task_id = task_behind_another(shard)
     shard.set_queue_options(paused=True)
-    running = shard.run(calls.get_limits(0))[0]
+    running = shard.run(calls.get_limits(0, "openai"))[0]
     shard.run(calls.set_limit(0, model.make_limit("openai", concurrency=5)))
     shard.run(calls.release_waiting(0, "openai"))
 

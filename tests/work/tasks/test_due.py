@@ -28,14 +28,14 @@ def test_a_delayed_task_ages_from_its_due_time(shard: ShardClient) -> None:
 
 
 def test_many_due_tasks_are_promoted_over_several_claims(shard: ShardClient) -> None:
-    """A call promotes at most a hundred, so no call takes long."""
-    ids = [shard.enqueue(delay=60) for _ in range(150)]
+    """A call promotes at most fifty, so no call takes long."""
+    ids = [shard.enqueue(delay=60) for _ in range(75)]
     shard.make_due(*ids)
 
     first = shard.claim(1, served=("another",))
-    assert (shard.queue().ready, first.next_due_ms) == (100, 0)
+    assert (shard.queue().ready, first.next_due_ms) == (50, 0)
     shard.promote()
-    assert shard.queue().ready == 150
+    assert shard.queue().ready == 75
 
 
 def test_promotion_wakes_a_worker_that_can_run_the_task(shard: ShardClient) -> None:

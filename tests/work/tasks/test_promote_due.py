@@ -41,13 +41,13 @@ def test_a_task_that_waited_too_long_is_a_dead_letter(shard: ShardClient) -> Non
 
 
 def test_many_due_tasks_take_several_calls(shard: ShardClient) -> None:
-    """Each call promotes a hundred; the next one is due at once if there are more."""
-    ids = [shard.enqueue(delay=60) for _ in range(130)]
+    """Each call promotes fifty; the next one is due at once if there are more."""
+    ids = [shard.enqueue(delay=60) for _ in range(80)]
     shard.make_due(*ids)
 
     first, second = shard.run(promote_due(0)), shard.run(promote_due(0))
 
-    assert (first, second) == (PromoteResult(100, 0), PromoteResult(30, None))
+    assert (first, second) == (PromoteResult(50, 0), PromoteResult(30, None))
 
 
 def test_a_former_leader_promotes_nothing(shard: ShardClient) -> None:

@@ -30,11 +30,11 @@ def test_other_queues_are_left_alone(shard: ShardClient) -> None:
 
 def test_a_long_queue_is_purged_page_by_page(shard: ShardClient) -> None:
     """No call takes long; the reply says whether to continue."""
-    for _ in range(5):
+    for _ in range(7):
         shard.enqueue()
 
-    assert shard.purge(limit=3) == (3, True)
-    assert shard.purge(limit=3) == (2, False)
+    assert shard.purge(limit=5) == (5, True)
+    assert shard.purge(limit=5) == (2, False)
 
 
 def test_all_scheduled_tasks_are_found(shard: ShardClient) -> None:

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.scan import scan_pairs, scan_set
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import (
     AuditReport,
@@ -77,7 +78,7 @@ class Audit:
 
     async def run(self) -> AuditReport:
         """Audits everything once. Raises StaleEpoch when another leader has taken over."""
-        queues = await self._members("SSCAN", keys.queues(self.root))
+        queues = await scan_set(self._engine, self.shard, keys.queues(self.root))
         dependencies = DependencyAudit(self.root, self._command, self._records)
         await self._repair(await dependencies.begin())
         await self._check_keys(queues, dependencies)
@@ -109,13 +110,6 @@ class Audit:
             )
             self.report.findings += found
 
-    async def _members(self, scan: str, key: str) -> set[str]:
-        """Returns the members of a SET (SSCAN) or a ZSET (ZSCAN)."""
-        found: set[str] = set()
-        async for flat in _scan(self._command, (scan, key)):
-            found.update(one.decode(errors="replace") for one in flat[:: 1 + (scan == "ZSCAN")])
-        return found
-
     async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         if not ids:
             return []
@@ -125,7 +119,7 @@ class Audit:
 
     async def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> None:
         """Reads all keys of the shard. Adds the queues that it meets to `queues`."""
-        routes = frozenset(await self._members("SSCAN", keys.routes(self.root)))
+        routes = frozenset(await scan_set(self._engine, self.shard, keys.routes(self.root)))
         ready: dict[str, str] = {}
         async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
             page = calls.sort_keys(self.root, names)
@@ -238,11 +232,9 @@ class Audit:
             return
         large: list[str] = []
         while queues:
-            counted = await self._call(
-                calls.recount_queue(
-                    self.shard, queues[:100], epoch=self.epoch, dry_run=self.dry_run
-                )
-            )
+            some = queues[:100]
+            call = calls.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
+            counted = await self._call(call)
             self.report.findings += counted.findings
             large += counted.large
             queues = queues[counted.handled :]
@@ -259,23 +251,17 @@ class Audit:
         for queue in queues:
             page = await self._call(calls.count_queue_page(self.shard, queue, "token", "", "0"))
             counts[queue] = PagedCount(page.token)
-        slots = await self._members("SSCAN", keys.limits_with_waiting(self.root))
+        slots = await scan_set(self._engine, self.shard, keys.limits_with_waiting(self.root))
         for where, slot in (("lease", ""), ("due", ""), *(("park", one) for one in slots)):
             await self._count_pages(counts, "", where, slot)
         changed: list[str] = []
         for queue, count in counts.items():
             for line in await self._ready_lists(queue):
                 await self._count_pages(counts, queue, "line", line)
-            found = await self._call(
-                calls.set_queue_counters(
-                    self.shard,
-                    queue,
-                    count.token,
-                    count.sums,
-                    epoch=self.epoch,
-                    dry_run=self.dry_run,
-                )
+            call = calls.set_queue_counters(
+                self.shard, queue, count.token, count.sums, epoch=self.epoch, dry_run=self.dry_run
             )
+            found = await self._call(call)
             self.report.findings += found or []
             changed += [queue] if found is None else []
         return changed
@@ -316,9 +302,9 @@ class Audit:
         start = "0"
         while start:
             page = await self._call(calls.count_queue_page(self.shard, queue, where, line, start))
-            if queue and page.token != counts[queue].token:
-                return
             if queue:
+                if page.token != counts[queue].token:
+                    return
                 counts[queue].add(where, page.count, page.size)
             for name, task_id, size in page.maybe_repeated:
                 if name in counts:
@@ -328,9 +314,11 @@ class Audit:
     async def _ready_lists(self, queue: str) -> list[str]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
         lines: list[str] = []
-        for line in await self._members("ZSCAN", keys.ready_index(self.root, queue)):
+        index = keys.ready_index(self.root, queue)
+        for line in await scan_pairs(self._engine, self.shard, "ZSCAN", index):
             if line.endswith("~"):
-                tenants = await self._members("ZSCAN", keys.fair(self.root, queue, line))
+                fair = keys.fair(self.root, queue, line)
+                tenants = await scan_pairs(self._engine, self.shard, "ZSCAN", fair)
                 lines += [line + tenant for tenant in tenants]
             else:
                 lines.append(line)

@@ -312,7 +312,10 @@ class TaskConsumer:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
         if most > OUTCOMES_MAX // 3 and any(
-            active.claim.spec.is_costly or outcome.kind != "succeeded"
+            outcome.kind != "succeeded"
+            or (spec := active.claim.spec).flow
+            or spec.limits
+            or spec.parent
             for active, outcome in self._outcomes[:most]
         ):
             most = OUTCOMES_MAX // 3

@@ -56,7 +56,7 @@ def test_pages_of_a_flow_that_changed_are_not_added_up(
     held = flows.take()
     flows.finish(held["a"])
 
-    suspect = ("left", f"{made.id} {page.token} 7")
+    suspect = ("left", f"{made.id} {page.token} 7 0")
     assert shard.run(calls.repair_inconsistency(0, [suspect])) == []
     token = shard.run(calls.count_unfinished_page(0, made.id, "0")).token
     assert token != page.token
@@ -65,7 +65,7 @@ def test_pages_of_a_flow_that_changed_are_not_added_up(
     assert shard.run(calls.count_unfinished_page(0, made.id, "0")).token == ""
 
 
-@pytest.mark.parametrize("subject", ["", "x", "a b c", "1k7vdl1kn0061sqkvv2r02 1,1,- 1"])
+@pytest.mark.parametrize("subject", ["", "x", "a b c", "1k7vdl1kn0061sqkvv2r02 1,1,- 1 0"])
 def test_invalid_suspects_are_ignored(shard: ShardClient, subject: str) -> None:
     """They may name a flow that does not exist, or be no names at all."""
     assert shard.run(calls.repair_inconsistency(0, [("left", subject)])) == []
