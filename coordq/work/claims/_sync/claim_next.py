@@ -88,7 +88,7 @@ RECLAIM_MAX: Final = 40
 FULL_DELAY_MS: Final = 1000
 """A task that found no room, or no blob store that works, is tried again after so long."""
 MARKERS_MAX: Final = 500
-ROUNDS_MAX: Final = 1000
+ROUNDS_MAX: Final = 4000
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
