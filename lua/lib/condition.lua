@@ -18,10 +18,10 @@ empty object, because cjson cannot tell them apart. null, false, 0, "" and empty
 else as true. A tree that is invalid, longer or deeper than the limits, or that needs more than STEPS_MAX steps is
 false as a whole. tests/work/flows/condition_eval.py does the same; the two are tested against each other.
 
-Its steps count against lib/work_budget, but a condition that was begun is evaluated to its end. It is made on first use,
+Its steps count against lib/follow_up_budget, but a condition that was begun is evaluated to its end. It is made on first use,
 so that calls without a condition do not pay for it.
 ]]
---- @include lib/work_budget
+--- @include lib/follow_up_budget
 local evaluate_condition = nil
 
 local function make_conditions()

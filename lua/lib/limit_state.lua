@@ -25,7 +25,7 @@ starts does not hold up others. Flag i: it has reported what it spends, so its d
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
 --- @include lib/outbox
---- @include lib/work_budget
+--- @include lib/follow_up_budget
 local limits_module = nil
 
 local function get_limits()

@@ -16,7 +16,7 @@ Members of ZSET due, scored in milliseconds:
   f<flow>   the cancel of a flow goes on, see flows/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 
-Every claim handles as many as lib/work_budget allows, and the supervisor does the same when nobody claims. Returns when
+Every claim handles as many as lib/follow_up_budget allows, and the supervisor does the same when nobody claims. Returns when
 the next one is due, or nil, and how many were handled.
 ]]
 --- @include lib/suspend

@@ -3,7 +3,7 @@ lib/propagate_completion: tells the end of a task to the tasks that wait for it,
 
 lib/finalize_task collects ended tasks that have children or a flow, and `propagate_completions()` does the rest:
 it fires edges (lib/edge_rules), releases children, ends those that shall not run, and updates the flow's counters. It
-works in rounds and never recursively. When lib/work_budget is used up, the due member e<id> continues at once,
+works in rounds and never recursively. When lib/follow_up_budget is used up, the due member e<id> continues at once,
 and HASH edge-progress stores how far it had come: "<edges done> <status>". The status is a capital for a failure: its
 flow does not end before it is known whether that was handled, and counts it in the field undecided.
 Every script that ends tasks calls

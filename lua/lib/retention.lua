@@ -15,12 +15,12 @@ soon as it is not needed; c it was cancelled with the task that spawned it; e it
 released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-unsaved records any more: as far as lib/work_budget allows, and the due member s<id> continues.
+unsaved records any more: as far as lib/follow_up_budget allows, and the due member s<id> continues.
 
 A task of another shard is listed in the same keys, on both shards; entries of lib/outbox keep them in step.
 ]]
 --- @include lib/outbox
---- @include lib/work_budget
+--- @include lib/follow_up_budget
 local retention_module = nil
 
 -- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.

@@ -1,7 +1,6 @@
 --[[
-lib/work_budget: limits the work that a call does beyond what its caller has named.
+lib/work_budget: counts how much more a call may do before it leaves the rest to the next one.
 
-Firing an edge, handling a due member, cancelling a descendant and waking a task of a limit all take from one budget,
-whose unit is about one transition of a task. What is left to do when it is used up continues through a due member.
+The unit is one command with the Lua around it, 3 to 6 microseconds. Copying COMMAND_BYTES counts as one.
 ]]
-local work_left = 50
+local budget, COMMAND_BYTES = 500, 512

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
@@ -12,7 +12,7 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import new_id, shard_of
 from coordq.base.json_fields import read_json
 from coordq.engine.batch_calls import BatchCalls
-from coordq.engine.call import Call
+from coordq.engine.call import PAGE_BYTES, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
@@ -24,8 +24,6 @@ from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
 )
-
-BATCH_BYTES: Final = 1024 * 1024
 
 
 class TaskBuilder:
@@ -121,8 +119,8 @@ def weight_of(request: TaskRequest, previous: TaskRequest) -> int:
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
-    A call has at most 500 requests and about 1 MiB. It has fewer if they have timers or differ in
-    their options, except with on_full="reject", which refuses a call as a whole.
+    A call has at most 500 requests and about 256 KiB. It has fewer if they have timers or differ
+    in their options, except with on_full="reject", which refuses a call as a whole.
     """
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
@@ -137,14 +135,14 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             key = shard, template.on_full, template.batch_key
         places = open_.get(key)
-        if places is None or weights[key] >= BULK_MAX or sizes[key] > BATCH_BYTES:
+        if places is None or weights[key] >= BULK_MAX or sizes[key] >= PAGE_BYTES:
             places = open_[key] = []
             sizes[key] = weights[key] = 0
             done.append((key[1], places))
         is_weighed = places and key[1] != "reject"
         weights[key] += weight_of(request, requests[places[-1]]) if is_weighed else 1
         places.append(at)
-        sizes[key] += len(request.args)
+        sizes[key] += len(request.args) + len(request.template.spec_line)
     return done
 
 
@@ -157,8 +155,8 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
         return shard_of(request.id), _shared_mode(template.on_full), template.batch_key
 
     def size(self, request: TaskRequest) -> int:
-        """Returns the size of the arguments."""
-        return len(request.args)
+        """Returns the size of the arguments and options."""
+        return len(request.args) + len(request.template.spec_line)
 
     def weight(self, request: TaskRequest, previous: TaskRequest | None) -> int:
         """Returns more than 1 for a task with timers, or with other options than the last."""

@@ -64,7 +64,7 @@ def ask_redis(redis_url: str) -> Iterator[Ask]:
     """`condition_holds` of lua/lib/condition.lua: (tree as JSON, result as JSON) -> bool."""
     folder = Path(str(scripts.lua_root())) / "lib"
     libraries = "".join(
-        (folder / name).read_text() for name in ("work_budget.lua", "condition.lua")
+        (folder / name).read_text() for name in ("follow_up_budget.lua", "condition.lua")
     )
     source = f"{libraries}return condition_holds(ARGV[1], ARGV[2]) and 1 or 0"
     with redis.Redis.from_url(redis_url) as client:

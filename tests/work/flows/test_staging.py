@@ -53,7 +53,7 @@ def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
 def run_ready(flows: FlowClient) -> list[str]:
     """Run all ready tasks until none is left. Returns their keys in order."""
     ended: list[str] = []
-    while held := flows.shard.claim(200).claims:
+    while held := flows.take().values():
         ended += [json.loads(each.args)["key"] for each in held]
         flows.shard.finish(
             *(TaskOutcome("succeeded", each.id, each.fence, b'{"n":1}') for each in held)
