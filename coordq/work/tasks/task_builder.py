@@ -109,10 +109,9 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
 
 def weight_of(request: TaskRequest, previous: TaskRequest) -> int:
     """Returns what a request costs Redis after `previous`, in tasks without options."""
-    template = request.template
+    template, spec = request.template, request.template.spec
     if template is not previous.template:
         return 12
-    spec = template.spec
     return 3 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 1
 
 

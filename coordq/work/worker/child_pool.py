@@ -24,7 +24,7 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.work.process.redis_outages import call_until_answered
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker import agent_counters
@@ -215,10 +215,11 @@ class ChildPool:
         for shard in range(self._engine.shards):
             here = [one.member for one in claims if shard_of(one.member) == shard]
             blamed = [member for member in here if member in suspects]
-            if blamed:
-                await self.call_until_answered(release(shard, blamed, reason="crash"))
+            for some in chunks(blamed, SMALL_PAGE):
+                await self.call_until_answered(release(shard, some, reason="crash"))
             others = [member for member in here if member not in suspects]
-            await self.call_until_answered(release(shard, others, claimants=claimants))
+            for some in [*chunks(others, SMALL_PAGE)] or [[]]:
+                await self.call_until_answered(release(shard, some, claimants=claimants))
 
     async def _release_late_grants(self, child: ChildProcess) -> None:
         await asyncio.sleep(LATE_GRANTS_S)

@@ -90,7 +90,7 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     flows.finish(held["root"])
     assert sorted(run_ready(flows)) == ["behind", "join"]
     assert flows.outcome(submitted) == "succeeded"
-    graph = [get_graph_page(submitted.id, at) for at in range(8)]
+    graph = [get_graph_page(submitted.id, at) for at in range(20)]
     assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
 
 

@@ -25,7 +25,7 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
-from coordq.engine.call import SMALL_PAGE
+from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.work.handlers.agent import Agent
@@ -429,12 +429,13 @@ class ChildMain:
 
     async def _release_rest(self) -> None:
         """Give back what did not stop in time, and what may have been granted without a reply."""
-        members = list(self._slots.active)
+        members, claimants = list(self._slots.active), claimant_names(self._name)
 
         async def release_all() -> None:
             for shard in range(self._engine.shards):
                 here = [member for member in members if shard_of(member) == shard]
-                await self._engine.run(release(shard, here, claimants=claimant_names(self._name)))
+                for some in [*chunks(here, SMALL_PAGE)] or [[]]:
+                    await self._engine.run(release(shard, some, claimants=claimants))
 
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
 
