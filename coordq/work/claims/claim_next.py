@@ -88,6 +88,7 @@ RECLAIM_MAX: Final = 40
 """As many expired leases as tasks/list_ready_routes looks at."""
 FULL_DELAY_MS: Final = 1000
 """A task that found no room, or no blob store that works, is tried again after so long."""
+DUE_PAGES_MAX: Final = 20
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 4000
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
@@ -148,8 +149,9 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
             await engine.run(reclaim_expired(shard, limit=RECLAIM_MAX))
-        if ready.has_due:
-            await engine.run(promote_due(shard))
+        for _ in range(DUE_PAGES_MAX if ready.has_due else 0):
+            if (await engine.run(promote_due(shard))).due_in_ms != 0:
+                break
         if engine.shards > 1:
             with suppress(RedisUnreachable):
                 await flush_outboxes(engine, shard)

@@ -219,7 +219,7 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
         for call in calls[before + 1 :]:
             shard.run(call)
         assert flows.fields(submitted)["total"] == flows.fields(submitted)["left"] == "122"
-        while held := shard.claim(200).claims:
+        while held := flows.take().values():
             last = shard.run(get_flow(submitted.id)).left == 1
             assert (join.id in {each.id for each in held}) == last
             shard.finish(*(TaskOutcome("succeeded", each.id, each.fence, b"1") for each in held))
