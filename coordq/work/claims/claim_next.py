@@ -149,9 +149,9 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
             await engine.run(reclaim_expired(shard, limit=RECLAIM_MAX))
-        for _ in range(DUE_PAGES_MAX if ready.has_due else 0):
-            if (await engine.run(promote_due(shard))).due_in_ms != 0:
-                break
+        pages_left = DUE_PAGES_MAX if ready.has_due else 0
+        while pages_left and (await engine.run(promote_due(shard))).due_in_ms == 0:
+            pages_left -= 1
         if engine.shards > 1:
             with suppress(RedisUnreachable):
                 await flush_outboxes(engine, shard)

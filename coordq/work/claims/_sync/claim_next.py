@@ -144,9 +144,9 @@ def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, 
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
             engine.run(reclaim_expired(shard, limit=RECLAIM_MAX))
-        for _ in range(DUE_PAGES_MAX if ready.has_due else 0):
-            if (engine.run(promote_due(shard))).due_in_ms != 0:
-                break
+        pages_left = DUE_PAGES_MAX if ready.has_due else 0
+        while pages_left and (engine.run(promote_due(shard))).due_in_ms == 0:
+            pages_left -= 1
         if engine.shards > 1:
             with suppress(RedisUnreachable):
                 flush_outboxes(engine, shard)
