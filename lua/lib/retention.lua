@@ -48,7 +48,7 @@ end
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
   if task.options ~= '' then remember_given_id(task, ttl_ms) end
   if string.find(text, '\n@', 1, true) or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
