@@ -235,7 +235,7 @@ end
 -- and next_due or the earlier end of another's head start. While the fleet is read-only it returns no tasks, and the
 -- caller asks again every second: the end of that mode wakes nobody.
 local function choose_tasks(queues, served, want, claimant, next_due)
-  local SCAN_MAX, WORK_MAX, work = 1000, 2000, 0
+  local SCAN_MAX, WORK_MAX, work = want + 25, 2000, 0
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   -- one command asks for all that is rare
   local rare = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',

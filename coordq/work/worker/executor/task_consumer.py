@@ -326,6 +326,14 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
+        if most > OUTCOMES_MAX // 3 and any(
+            outcome.kind != "succeeded"
+            or (spec := active.claim.spec).flow
+            or spec.limits
+            or spec.parent
+            for active, outcome in self._outcomes[:most]
+        ):
+            most = OUTCOMES_MAX // 3
         batch = next(
             pages(self._outcomes, lambda one: one[0].claim.size + len(one[1].body), most), []
         )
