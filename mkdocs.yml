@@ -90,6 +90,7 @@ nav:
       - production/checklist.md
       - production/redis.md
       - production/managed-redis.md
+      - production/security.md
       - production/workers.md
       - production/deploying.md
       - production/upgrading.md

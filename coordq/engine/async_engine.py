@@ -13,7 +13,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
-from coordq.engine import connect_errors, fake, replication, schema
+from coordq.engine import acl, connect_errors, fake, replication, schema
 from coordq.engine.async_socket import AsyncSocketConnection, is_plain
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.loop_local import LoopLocal
@@ -44,7 +44,7 @@ from coordq.engine.wire import (
     pack,
     read_reply,
 )
-from coordq.errors import RedisFull, SchemaMismatch
+from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
 
 T = TypeVar("T")
 WINDOW = 4
@@ -86,6 +86,8 @@ class AsyncRedisPyConnection:
         options = options | {"socket_timeout": None}
         self._name, context = options.pop("client_name"), options.pop("ssl_context", None)
         self._connection = kinds[endpoint.kind](**options)
+        for name in ("driver_info", "lib_name", "lib_version"):  # as in RedisPyConnection
+            setattr(self._connection, name, None)
         if context is not None:
             self._connection.ssl_context.context = context
 
@@ -151,6 +153,7 @@ class AsyncEngine:
         self._locator: ServerLocator | None = None
         self._pools = LoopLocal(_ConnectionPool)
         self._outdated: set[int] = set()
+        self.rights_checked: set[int] = set()
         self._closed = False
 
     @property
@@ -404,6 +407,10 @@ class DedicatedConnection:
         return await self.execute(*command, blocking(timeout_s), timeout_s=timeout_s)
 
     async def _run_script(self, call: Call[Any], packed: bytes) -> Any:
+        if self.shard not in self._engine.rights_checked:
+            check = acl.check_rights(self._engine.namespace, self.shard)
+            check.read(await self._run_by_sha_or_source(check, self._engine.encoder.pack(check)))
+            self._engine.rights_checked.add(self.shard)
         try:
             return await self._run_by_sha_or_source(call, packed)
         except SchemaMismatch:
@@ -443,7 +450,12 @@ class DedicatedConnection:
             reply = await connection.receive(block_s + REPLY_TIMEOUT_S)
             await self._engine.check_not_replaced(connection)
         except connection_errors() as error:
-            translated = translate(error, what, rotating=self._engine.address.has_rotating_login)
+            address = self._engine.address
+            translated = translate(
+                error, what, address.namespace, rotating=address.has_rotating_login
+            )
+            if isinstance(translated, ConnectionLost | RedisAccessDenied):
+                self._engine.rights_checked.clear()
             if isinstance(translated, ConnectionLost):
                 if translated.moved:
                     self._engine.mark_outdated(self.shard)

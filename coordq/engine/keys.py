@@ -8,7 +8,7 @@ same names from KEYS[1], which is the root. Each function has the name of its ke
 from __future__ import annotations
 
 
-def root(namespace: str, shard: int) -> str:
+def root(namespace: str, shard: int | str) -> str:
     """The prefix of every key of a shard."""
     return f"cq:{{{namespace}.{shard}}}:"
 

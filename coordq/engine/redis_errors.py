@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeGuard
 
+from coordq.engine.acl import denial
 from coordq.errors import (
     CoordqError,
     InvalidOption,
@@ -100,12 +101,13 @@ def _code(error: Exception) -> str:
     return text
 
 
-def translate(error: Exception, script: str, *, rotating: bool = False) -> Exception:
+def translate(error: Exception, script: str, ns: str = "", *, rotating: bool = False) -> Exception:
     """What to raise instead of one of the `connection_errors`, for a call of `script`.
 
+    ns: the namespace, which the advice after a denial names.
     rotating: whether a provider gives the credentials, so that the next login may succeed.
     """
-    translated = _translate(error, script)
+    translated = _translate(error, script, ns)
     if rotating and is_refused_login(translated):
         return ConnectionLost(str(translated), moved=False, refusal=translated)
     return translated
@@ -132,7 +134,7 @@ def ignore_refused_command() -> Iterator[None]:
             raise
 
 
-def _translate(error: Exception, script: str) -> Exception:
+def _translate(error: Exception, script: str, ns: str) -> Exception:
     if _BAD_CERTIFICATE.search(str(error)):
         return RedisAccessDenied(
             f"TLS with Redis failed: {str(error).rstrip('.')}. Check the certificates of both "
@@ -142,29 +144,29 @@ def _translate(error: Exception, script: str) -> Exception:
     if isinstance(error, OSError):
         return ConnectionLost(str(error) or type(error).__name__)
     if not isinstance(error, ReplyError):
-        return _translate_redis_py(error, script)
+        return _translate_redis_py(error, script, ns)
     text = str(error).removeprefix("ERR ")
     if text.startswith(LOGIN_REFUSED):
         return _login_refused(text)
     if text.startswith("max number of clients"):
         return ConnectionLost(text)
-    return _translate_reply(text, script)
+    return _translate_reply(text, script, ns)
 
 
-def _translate_redis_py(error: Exception, script: str) -> Exception:
+def _translate_redis_py(error: Exception, script: str, ns: str) -> Exception:
     from redis import exceptions
 
     denied = exceptions.AuthenticationError | exceptions.AuthorizationError
     if isinstance(error, denied) or str(error).startswith(LOGIN_REFUSED):
         return _login_refused(str(error))
     if isinstance(error, exceptions.NoPermissionError):
-        return _not_allowed(str(error), script)
+        return denial(str(error), script, ns)
     if isinstance(error, exceptions.BusyLoadingError):
         return ConnectionLost(str(error), moved=False)
     lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.InvalidResponse
     if isinstance(error, lost):
         return ConnectionLost(str(error) or type(error).__name__)
-    return _translate_reply(_code(error), script)
+    return _translate_reply(_code(error), script, ns)
 
 
 def _login_refused(text: str) -> RedisAccessDenied:
@@ -173,14 +175,7 @@ def _login_refused(text: str) -> RedisAccessDenied:
     )
 
 
-def _not_allowed(text: str, script: str) -> RedisAccessDenied:
-    return RedisAccessDenied(
-        f"Redis does not allow {script}: {text}. Grant +@all ~cq:* to this user.",
-        refused="command",
-    )
-
-
-def _translate_reply(text: str, script: str) -> Exception:
+def _translate_reply(text: str, script: str, ns: str) -> Exception:
     """By the text of the reply: redis-py's classes cover only some errors."""
     if text.startswith("NOSCRIPT"):
         return NoScriptError()
@@ -192,7 +187,7 @@ def _translate_reply(text: str, script: str) -> Exception:
         return ConnectionLost(f"the slot is being moved to another node ({text})", moved=False)
     if text.startswith(NOT_READY):
         return ConnectionLost(text, moved=False)
-    return _read_only_error(text) or _write_error(text) or _call_error(text, script)
+    return _read_only_error(text) or _write_error(text) or _call_error(text, script, ns)
 
 
 def _read_only_error(text: str) -> ReadOnly | None:
@@ -227,7 +222,7 @@ def _write_error(text: str) -> Exception | None:
     return None
 
 
-def _call_error(text: str, script: str) -> Exception:
+def _call_error(text: str, script: str, ns: str) -> Exception:
     """The error for a call that would fail again."""
     if text.startswith("DEPOSED"):
         return StaleEpoch(
@@ -247,7 +242,7 @@ def _call_error(text: str, script: str) -> Exception:
             "Use another namespace, or move that key away."
         )
     if text.startswith("NOPERM") or "ACL failure in script" in text or "user executing" in text:
-        return _not_allowed(text.removeprefix("NOPERM "), script)
+        return denial(text.removeprefix("NOPERM "), script, ns)
     return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 
 

@@ -138,3 +138,9 @@ def names() -> list[str]:
         for file in folder.iterdir()
         if file.name.endswith(".lua")
     )
+
+
+def read_all() -> str:
+    """The text of all scripts and libraries."""
+    files = (file for one in lua_root().iterdir() if one.is_dir() for file in one.iterdir())
+    return "".join(file.read_text("utf-8") for file in files if file.name.endswith(".lua"))

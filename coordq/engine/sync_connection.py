@@ -49,6 +49,8 @@ class RedisPyConnection:
         self.endpoint = endpoint
         # The name is set below, because redis-py fails to connect if CLIENT is disabled.
         self._connection = CONNECTION_CLASSES[endpoint.kind](**options | {"client_name": None})
+        # Without these redis-py sends no CLIENT SETINFO, which no ACL rule of Redis 7.0 can allow.
+        vars(self._connection).update(driver_info=None, lib_name=None, lib_version=None)
         self._connection.connect()
         try:
             self.send(pack(("CLIENT", "SETNAME", options["client_name"])))

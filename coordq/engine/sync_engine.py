@@ -19,7 +19,7 @@ import redis
 
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
-from coordq.engine import connect_errors, fake, replication, schema
+from coordq.engine import acl, connect_errors, fake, replication, schema
 from coordq.engine.call import Argument, Call
 from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import (
@@ -34,7 +34,7 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder, connection_options, pack, read_reply
-from coordq.errors import RedisFull, SchemaMismatch
+from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
 
 T = TypeVar("T")
 SENT_AHEAD_MAX = 2
@@ -94,6 +94,7 @@ class Engine:
         self._locator: ServerLocator | None = (
             None if address.kind == "fake" else make_locator(address)
         )
+        self._rights_checked: set[int] = set()
         self.drop_connections()
         self._closed = False
         _engines.add(self)
@@ -180,6 +181,13 @@ class Engine:
     # -- one exchange --------------------------------------------------------------------------
 
     def _run_script(self, call: Call[Any], packed: bytes, *, refresh: bool = False) -> Any:
+        if call.shard not in self._rights_checked:
+            check = acl.check_rights(self.namespace, call.shard)
+            check.read(
+                self._run_by_sha_or_source(check, self._encoder.pack(check), refresh=refresh)
+            )
+            self._rights_checked.add(call.shard)
+            refresh = False
         try:
             return self._run_by_sha_or_source(call, packed, refresh=refresh)
         except SchemaMismatch:
@@ -244,7 +252,11 @@ class Engine:
             reply = connection.receive(block_s + REPLY_TIMEOUT_S if block_s else None)
             self._check_not_replaced(connection)
         except redis.RedisError as error:
-            translated = translate(error, what, rotating=self.address.has_rotating_login)
+            translated = translate(
+                error, what, self.namespace, rotating=self.address.has_rotating_login
+            )
+            if isinstance(translated, ConnectionLost | RedisAccessDenied):
+                self._rights_checked.clear()
             if isinstance(translated, ConnectionLost):
                 connection.close()
             else:
@@ -270,7 +282,7 @@ class Engine:
     def _send(self, call: Call[Any]) -> ServerConnection | None:
         """Send a call. Returns None if that failed; then `_receive` makes the whole call."""
         packed = self._encoder.pack(call)
-        if call.replicas:
+        if call.replicas or call.shard not in self._rights_checked:
             return None
         try:
             connection = self._get_connection(call.shard)

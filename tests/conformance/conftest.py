@@ -3,7 +3,8 @@
 A test that takes `engine_url` runs once for each: the fake, the embedded server (with the
 Valkey 9 of the wheel), a server (`redis-server` 7 or newer from PATH), a Valkey from PATH,
 four shards on one server and on a Cluster of three, a Sentinel, and a server on which INFO,
-CLIENT, CONFIG, SCRIPT, KEYS and more are off, as on a managed service.
+CLIENT, CONFIG, SCRIPT, KEYS and more are off, as on a managed service. `writer` is the user of
+`coordq acl writer`; test_redis_user.py runs a few of these tests in CI.
 Only the four shards on one server are a quick test.
 An engine that is missing is skipped, with the reason. Choose some with `-k "cluster or sentinel"`.
 
@@ -23,6 +24,7 @@ import pytest
 from coordq.engine.embedded.redis_binary import bundled_binary
 from coordq.engine.sync_engine import open_engine
 from tests.clusters import Cluster
+from tests.redis_users import add_user, denials
 from tests.replicas import SentinelGroup
 from tests.servers import ManagedServer, Server, binary_on_path
 
@@ -34,6 +36,7 @@ REAL_ENGINES = (
     pytest.param("server", marks=pytest.mark.long),
     pytest.param("valkey", marks=pytest.mark.long),
     pytest.param("sentinel", marks=pytest.mark.long),
+    pytest.param("writer", marks=pytest.mark.long),
 )
 ENGINES = (pytest.param("fake", marks=pytest.mark.integration), *REAL_ENGINES)
 
@@ -101,6 +104,16 @@ def managed_url(server_binary: Path) -> Iterator[str]:
     """A server without the commands that managed services restrict."""
     with ManagedServer(server_binary) as server:
         yield server.url
+
+
+@pytest.fixture
+def writer_url(redis_server: Server, namespace: str) -> Iterator[str]:
+    """Four shards, as a writer. The test fails if Redis denies anything, even within a pcall."""
+    url = add_user(redis_server, "writer", namespace)
+    # for the audit, and for what the tests do to keys themselves
+    redis_server.ask("ACL", "SETUSER", f"{namespace}-writer", "+scan", "+keys", "+ttl", "+zincrby")
+    yield f"{url}?shards=4"
+    assert denials(redis_server, namespace) == []
 
 
 @pytest.fixture

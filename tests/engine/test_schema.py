@@ -154,7 +154,7 @@ def test_an_acl_error_says_what_to_grant(redis_server: Server, namespace: str) -
     error = open_error(redis_server.url.replace("://", f"://{user}:pw@"), namespace=namespace)
 
     assert isinstance(error, RedisAccessDenied)
-    assert "Grant" in str(error)
+    assert "lacks +evalsha" in str(error)
 
 
 def test_a_user_confined_to_our_keys_can_work(redis_server: Server, namespace: str) -> None:

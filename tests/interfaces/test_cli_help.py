@@ -100,10 +100,10 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
 
 def test_the_command_line_stays_small() -> None:
     """People find a command by reading the help, which stops working when there are hundreds."""
-    commands = [path for path, one in all_commands(cli) if not isinstance(one, click.Group)]
+    commands = {one: path for path, one in all_commands(cli) if not isinstance(one, click.Group)}
 
-    assert len({path.split()[0] for path in commands}) <= 34
-    assert len(commands) <= 151
+    assert len({path.split()[0] for path in commands.values()}) <= 34
+    assert len(commands) <= 152
 
 
 @pytest.mark.parametrize(

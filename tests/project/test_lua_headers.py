@@ -66,7 +66,8 @@ def test_a_script_keeps_to_the_common_dialect(name: str) -> None:
 
     assert [touch for touch in touches if touch.sets] == []
     assert [touch for touch in touches if touch.name not in DIALECT] == []
-    assert re.findall(NOT_EVERYWHERE, source) == []
+    asks_first = {"acl_check_cmd"} if name == "engine/check_rights" else set()
+    assert set(re.findall(NOT_EVERYWHERE, source)) == asks_first
 
 
 @every_script

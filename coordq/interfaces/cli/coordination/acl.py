@@ -8,12 +8,39 @@ from contextlib import suppress
 
 import click
 
+from coordq.base.settings import rq_key_prefix
+from coordq.engine import acl
+from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
-from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.views.table import print_text
 
 acl_command = CLIGroup("acl", help="Print ACL rules for restricted Redis users.")
+
+
+@click.command(cls=CLICommand)
+@option("--user NAME", "The name of the user. Default: NAMESPACE-ROLE.")
+@option("--rq", "Also allow the keys, channels and commands of RQ.", is_flag=True)
+@option("--no-eval", "Allow only scripts that an admin has loaded.", is_flag=True)
+def acl_role(cli: GlobalOptions, *, user: str | None, rq: bool, no_eval: bool) -> None:
+    """Print the command that gives a Redis user this role in one namespace.
+
+    A reader changes nothing, a writer enqueues and runs tasks, and an admin also audits, as
+    supervisors do. The command replaces the user's keys and commands, and keeps its passwords. A
+    new user cannot log in until you add one: ACL SETUSER NAME >PASSWORD.
+    """
+    role = click.get_current_context().info_name or ""
+    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    words = ["ACL", "SETUSER", user or f"{namespace}-{role}", "on", "resetkeys", "resetchannels"]
+    words += [acl.key_rule(namespace), *(f"{kind}{rq_key_prefix()}:*" for kind in "~&" if rq)]
+    allowed = acl.commands(role, with_eval=not no_eval, with_rq=rq)
+    words += ["-@all", *(f"+{name}" for name in allowed)]
+    cli.print({"user": words[2], "command": words}, shlex.join(words))
+
+
+for _role in acl.ROLES:
+    acl_command.add_command(acl_role, _role)
 
 
 @acl_command.command("judge")

@@ -14,6 +14,7 @@ from typing import Any, Final
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
+from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import RedisAccessDenied, TaskNotFound, UnrecognizedData
 from coordq.integrations.rq import keys
@@ -49,7 +50,11 @@ def try_command(engine: Engine, *words: str | int) -> Any:
 
 def has_rq(engine: Engine) -> bool:
     """Whether this Redis has queues of RQ; false on a Cluster."""
-    return engine.address.kind != "cluster" and bool(try_command(engine, "SCARD", keys.queues()))
+    is_denied = Call(
+        "engine/check_rights", 0, (keys.queues(), "scard"), bool
+    )  # keeps ACL LOG clean
+    can_ask = engine.address.kind != "cluster" and not engine.run(is_denied)
+    return can_ask and bool(try_command(engine, "SCARD", keys.queues()))
 
 
 def read_job(engine: Engine, job_id: str) -> RQJob | None:
