@@ -25,8 +25,8 @@ WRITES: Final = """del unlink copy rename renamenx expire expireat pexpire pexpi
     xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xtrim"""
 # What is sent outside scripts, or is optional in them. tests/engine/test_acl.py finds gaps.
 _OTHERS: Final = {
-    "reader": "evalsha ping info select client|setname cluster|slots xread",
-    "writer": "blpop bzpopmin role wait memory|usage pubsub|numsub",
+    "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub",
+    "writer": "blpop bzpopmin role wait memory|usage",
     "admin": "scan eval script|load",
 }
 _RQ: Final = "multi exec discard watch unwatch blmove publish subscribe unsubscribe"
@@ -78,8 +78,8 @@ def check_rights(ns: str, shard: int) -> Call[None]:
 def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
     """The error for Redis's reply `text`, which denies `what`: a command or a script."""
     named = re.findall(r"run the '([^']+)'", text)
-    if not named and "/" in what and (at := re.search(r"@user_script: ?(\d+)", text)):
-        line = scripts.load(what).source.split("\n")[int(at[1]) - 1]  # all that Redis 7.0 tells
+    if not named and "/" in what and (at := re.findall(r"@user_script: ?(\d+)", text)):
+        line = scripts.load(what).source.split("\n")[int(at[-1]) - 1]  # all that Redis 7.0 tells
         named = [*script_commands(f"{READS} {WRITES}", line)]
     lacks = " or ".join(f"+{name}" for name in named) or "a command that ACL LOG names"
     roles = tuple(role for role in ROLES if set(named) <= set(commands(role)))

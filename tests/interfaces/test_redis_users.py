@@ -91,7 +91,7 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
     lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory", "consensus")]
     lines += ["list", "stats", "top --once", "task approvals", "task events", "queue show mail"]
     lines += ["schedule show prices", "fleet status", "fleet topology show", "agent show writer"]
-    lines += ["agent stats", "bus groups", "memory stats", "memory search price"]
+    lines += ["agent stats", "bus groups", "memory stats", "memory search battery"]
     lines += [f"plan {verb} spring-launch" for verb in ("show", "history", "conflicts")]
 
     for line in lines:
@@ -104,7 +104,7 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
 def test_a_reader_serves_the_metrics(shop: RestrictedShop) -> None:
     """All of them, so that no alert is silent."""
     with coordq.connect(shop.urls["reader"]) as reader:
-        assert scrape_fleet(reader)("coordq_up") == 1
+        assert scrape_fleet(reader)("coordq_redis_up") == 1
 
 
 async def test_a_reader_serves_the_mcp_tools_that_read(shop: RestrictedShop) -> None:
@@ -116,8 +116,10 @@ async def test_a_reader_serves_the_mcp_tools_that_read(shop: RestrictedShop) -> 
         for one in (*shop.tasks.values(), *shop.flows.values()):
             await call("task_why", id=one)
         assert await call("task_result", id=next(iter(shop.flows.values())))
+        assert denials(shop.server, NAMESPACE) == []
         assert await call("plan_show", plan="spring-launch")
-        assert (await call("memory_search", query="price"))["entries"]
+        assert denials(shop.server, NAMESPACE) == []
+        assert (await call("memory_search", query="battery"))["entries"]
         assert (await call("agent_list"))["agents"]
 
 

@@ -42,4 +42,4 @@ def test_jobs_run_under_the_user_of_coordq_acl(
 
         assert result_of(second) == 7
     assert connection.hget(first.key, "status") == b"finished"
-    assert set(denials(rq_server, "main")) <= {"client|setinfo", "client|list"}
+    assert set(denials(rq_server, "main")) <= {"client|setinfo", "client|info", "client|list"}

@@ -50,10 +50,8 @@ async def try_command(engine: AsyncEngine, *words: str | int) -> Any:
 
 
 async def has_rq(engine: AsyncEngine) -> bool:
-    """Whether this Redis has queues of RQ; false on a Cluster."""
-    is_denied = Call(
-        "engine/check_rights", 0, (keys.queues(), "scard"), bool
-    )  # keeps ACL LOG clean
+    """Whether this Redis has queues of RQ; false on a Cluster. It adds nothing to ACL LOG."""
+    is_denied = Call("engine/check_rights", 0, (keys.queues(), "scard"), bool)
     can_ask = engine.address.kind != "cluster" and not await engine.run(is_denied)
     return can_ask and bool(await try_command(engine, "SCARD", keys.queues()))
 

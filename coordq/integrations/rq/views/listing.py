@@ -168,7 +168,7 @@ async def add_backlog(engine: AsyncEngine, stats: NamespaceStats) -> NamespaceSt
 async def _queue_names(engine: AsyncEngine) -> list[str]:
     names: set[str] = set()
     cursor = 0
-    while engine.address.kind != "cluster":
+    while cursor or await jobs.has_rq(engine):
         page = await try_command(engine, "SSCAN", keys.queues(), cursor, "COUNT", PAGE)
         cursor, members = (int(page[0]), page[1]) if page else (0, ())
         names |= {one.decode(errors="replace").removeprefix(keys.queue("")) for one in members}

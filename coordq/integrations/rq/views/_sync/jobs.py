@@ -49,10 +49,8 @@ def try_command(engine: Engine, *words: str | int) -> Any:
 
 
 def has_rq(engine: Engine) -> bool:
-    """Whether this Redis has queues of RQ; false on a Cluster."""
-    is_denied = Call(
-        "engine/check_rights", 0, (keys.queues(), "scard"), bool
-    )  # keeps ACL LOG clean
+    """Whether this Redis has queues of RQ; false on a Cluster. It adds nothing to ACL LOG."""
+    is_denied = Call("engine/check_rights", 0, (keys.queues(), "scard"), bool)
     can_ask = engine.address.kind != "cluster" and not engine.run(is_denied)
     return can_ask and bool(try_command(engine, "SCARD", keys.queues()))
 

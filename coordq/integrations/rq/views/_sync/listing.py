@@ -165,7 +165,7 @@ def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
 def _queue_names(engine: Engine) -> list[str]:
     names: set[str] = set()
     cursor = 0
-    while engine.address.kind != "cluster":
+    while cursor or jobs.has_rq(engine):
         page = try_command(engine, "SSCAN", keys.queues(), cursor, "COUNT", PAGE)
         cursor, members = (int(page[0]), page[1]) if page else (0, ())
         names |= {one.decode(errors="replace").removeprefix(keys.queue("")) for one in members}
