@@ -81,11 +81,12 @@ def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
     if not named and "/" in what and (at := re.findall(r"@user_script: ?(\d+)", text)):
         line = scripts.load(what).source.split("\n")[int(at[-1]) - 1]  # all that Redis 7.0 tells
         named = [*script_commands(f"{READS} {WRITES}", line)]
-    lacks = " or ".join(f"+{name}" for name in named) or "a command that ACL LOG names"
-    roles = tuple(role for role in ROLES if set(named) <= set(commands(role)))
+    lacks = " or ".join(f"+{name}" for name in named) or "a write (see ACL LOG)"
+    roles = tuple(role for role in ROLES if set(named or ["set"]) <= set(commands(role)))
     if re.search(r"access .*\bkey", text):
         lacks, roles = f"a key: coordq's are {key_rule(namespace)}, and RQ's need --rq", ROLES
-    lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in roles[:2])
+    least = roles[: 2 if "reader" in roles else 1]  # the user may be meant to write, too
+    lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in least)
     advice = f"Apply the rules that {lines} prints." if roles else "Grant that to this user."
     if named == ["eval"]:
         advice = f"Let an admin load the scripts with `coordq doctor`. Or: {advice}"

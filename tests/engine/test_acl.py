@@ -11,7 +11,7 @@ import pytest
 import redis
 
 import coordq
-from coordq import Client, connect, connect_async
+from coordq import Client, ConsumerGroup, connect, connect_async
 from coordq.engine import acl, scripts
 from coordq.engine.redis_errors import ReplyError, translate
 from coordq.errors import RedisAccessDenied
@@ -123,6 +123,7 @@ def test_a_reader_is_refused_each_change(
     ready, failed = (client.tasks.enqueue("t", max_attempts=1).id for _ in range(2))
     end(client, failed, "failed")
     client.schedules.add("s", "t", every="1h")
+    client.bus.add_group(ConsumerGroup("all", ("news",)))
     reader = Shell(add_user(redis_server, "reader", client.namespace), client.namespace)
     before = stored()
 
@@ -212,8 +213,8 @@ async def test_a_client_checks_again_after_a_denial_and_after_a_lost_connection(
                     await async_client.tasks.enqueue("t")
 
             server.ask("ACL", "SETUSER", user, "-rpush")
-            await expect(r"does not allow tasks/enqueue.*\+rpush.*coordq acl writer")
-            await expect("No script was run")
+            await expect(r"does not allow tasks/enqueue.*coordq acl writer")
+            await expect(r"No script was run.*\+rpush")
 
             server.ask("ACL", "SETUSER", user, "+rpush")
             client.tasks.enqueue("t")

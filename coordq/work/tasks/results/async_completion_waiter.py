@@ -47,7 +47,7 @@ class AsyncCompletionWaiter(Generic[T]):
 
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
-        with self.expect(subject) as wait:
+        with self.expect(subject, listen=timeout != 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 known: T = ended
@@ -57,7 +57,9 @@ class AsyncCompletionWaiter(Generic[T]):
             return await wait(timeout)
 
     @contextmanager
-    def expect(self, subject: str) -> Iterator[Callable[[float | None], Awaitable[T]]]:
+    def expect(
+        self, subject: str, *, listen: bool = True
+    ) -> Iterator[Callable[[float | None], Awaitable[T]]]:
         """Listens for an end that has not happened yet. Yields the function that waits for it.
 
         Raises RedisUnreachable when the client is closed.
@@ -68,7 +70,7 @@ class AsyncCompletionWaiter(Generic[T]):
         shard = shard_of(subject)
         waiting = self._waiting.setdefault(shard, {})
         waiting.setdefault(subject, []).append(future)
-        if shard not in self._listeners:
+        if listen and shard not in self._listeners:
             self._listeners[shard] = self._tasks.start(self._listen(shard))
         try:
             yield partial(self._receive, subject, future)
