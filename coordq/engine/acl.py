@@ -54,6 +54,11 @@ def key_rule(namespace: str) -> str:
     return f"~{keys.root(namespace, '*')}*"
 
 
+def is_denied(shard: int, command: str, key: str) -> Call[bool]:
+    """Whether the user may not run a command on a key. Unlike a try, it is not in ACL LOG."""
+    return Call("engine/check_rights", shard, (key, command), bool)
+
+
 def check_rights(ns: str, shard: int) -> Call[None]:
     """Raises RedisAccessDenied unless the user may run all commands of the scripts, or only reads.
 
@@ -65,7 +70,7 @@ def check_rights(ns: str, shard: int) -> Call[None]:
         denied = [name.decode() for name in reply]  # mostly none; then no Lua file is read
         is_reader = not denied or set(script_commands(WRITES)) <= {*denied, "xreadgroup"}
         role = "reader" if is_reader else "writer"
-        if missing := [name for name in denied if name in commands(role)]:
+        if denied and (missing := [name for name in commands(role) if name in denied]):
             raise RedisAccessDenied(
                 f"No script was run: the Redis user lacks +{' +'.join(missing)} on {key_rule(ns)}. "
                 f"Apply the rules that `coordq acl {role} --namespace {ns}` prints."

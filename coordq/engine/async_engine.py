@@ -271,7 +271,7 @@ class AsyncEngine:
                 self._pools.get().endpoints[shard] = endpoint
             options = await self._options(endpoint)
         except connection_errors() as error:
-            raise translate(error, "connect", rotating=self.address.has_rotating_login) from error
+            raise translate(error, "connect", self.address) from error
         kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
             return await kind(endpoint, options).open()
@@ -450,10 +450,7 @@ class DedicatedConnection:
             reply = await connection.receive(block_s + REPLY_TIMEOUT_S)
             await self._engine.check_not_replaced(connection)
         except connection_errors() as error:
-            address = self._engine.address
-            translated = translate(
-                error, what, address.namespace, rotating=address.has_rotating_login
-            )
+            translated = translate(error, what, self._engine.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):
                 self._engine.rights_checked.clear()
             if isinstance(translated, ConnectionLost):

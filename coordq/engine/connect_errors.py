@@ -41,7 +41,7 @@ def explain(error: Exception, endpoint: Endpoint, address: RedisURL) -> Exceptio
             return wrong_url(address, "expects TLS", f"{secure}://{rest}")
     if address.kind == "plain" and ("SELECT" in str(error) or "without any password" in str(error)):
         _check_mode(endpoint, address, with_login="SELECT" in str(error))
-    found = translate(error, "connect", address.namespace, rotating=address.has_rotating_login)
+    found = translate(error, "connect", address)
     if (db := endpoint.options.get("db")) and getattr(found, "code", "") == "script-error":
         return InvalidInput(
             f"The server at {address.shown} refuses database {db}: {str(error).strip()}. Leave the "

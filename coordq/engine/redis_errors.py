@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Final, TypeGuard
 
 from coordq.engine.acl import denial
+from coordq.engine.redis_url import RedisURL
 from coordq.errors import (
     CoordqError,
     InvalidOption,
@@ -101,14 +102,13 @@ def _code(error: Exception) -> str:
     return text
 
 
-def translate(error: Exception, script: str, ns: str = "", *, rotating: bool = False) -> Exception:
+def translate(error: Exception, script: str, address: RedisURL | None = None) -> Exception:
     """What to raise instead of one of the `connection_errors`, for a call of `script`.
 
-    ns: the namespace, which the advice after a denial names.
-    rotating: whether a provider gives the credentials, so that the next login may succeed.
+    address: has the namespace for advice. If a provider gives its login, the next one may succeed.
     """
-    translated = _translate(error, script, ns)
-    if rotating and is_refused_login(translated):
+    translated = _translate(error, script, address.namespace if address else "NAME")
+    if address and address.has_rotating_login and is_refused_login(translated):
         return ConnectionLost(str(translated), moved=False, refusal=translated)
     return translated
 

@@ -83,7 +83,7 @@ class _NodeClient:
             if isinstance(error, reply_errors()):
                 with suppress(*connection_errors()):
                     schema.check_mode(schema.read_info(self._exchange(("INFO",))), self._address)
-            raise translate(error, " ".join(command[:2]), self._address.namespace) from error
+            raise translate(error, " ".join(command[:2])) from error
 
     def _connect(self, endpoint: Endpoint) -> RedisPyConnection:
         from coordq.engine.sync_connection import RedisPyConnection

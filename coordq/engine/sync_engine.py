@@ -180,14 +180,14 @@ class Engine:
 
     # -- one exchange --------------------------------------------------------------------------
 
+    def _check_rights(self, shard: int, *, refresh: bool = False) -> None:
+        if shard not in self._rights_checked:
+            call = acl.check_rights(self.namespace, shard)
+            call.read(self._run_by_sha_or_source(call, self._encoder.pack(call), refresh=refresh))
+            self._rights_checked.add(shard)
+
     def _run_script(self, call: Call[Any], packed: bytes, *, refresh: bool = False) -> Any:
-        if call.shard not in self._rights_checked:
-            check = acl.check_rights(self.namespace, call.shard)
-            check.read(
-                self._run_by_sha_or_source(check, self._encoder.pack(check), refresh=refresh)
-            )
-            self._rights_checked.add(call.shard)
-            refresh = False
+        self._check_rights(call.shard, refresh=refresh)
         try:
             return self._run_by_sha_or_source(call, packed, refresh=refresh)
         except SchemaMismatch:
@@ -252,9 +252,7 @@ class Engine:
             reply = connection.receive(block_s + REPLY_TIMEOUT_S if block_s else None)
             self._check_not_replaced(connection)
         except redis.RedisError as error:
-            translated = translate(
-                error, what, self.namespace, rotating=self.address.has_rotating_login
-            )
+            translated = translate(error, what, self.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):
                 self._rights_checked.clear()
             if isinstance(translated, ConnectionLost):
@@ -282,9 +280,10 @@ class Engine:
     def _send(self, call: Call[Any]) -> ServerConnection | None:
         """Send a call. Returns None if that failed; then `_receive` makes the whole call."""
         packed = self._encoder.pack(call)
-        if call.replicas or call.shard not in self._rights_checked:
+        if call.replicas:
             return None
         try:
+            self._check_rights(call.shard)
             connection = self._get_connection(call.shard)
         except ConnectionLost:
             return None

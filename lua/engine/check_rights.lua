@@ -2,7 +2,6 @@
 engine/check_rights: returns the commands that the caller may not run on a key. It runs none of them.
 
 KEYS[1]  root      prefix of every key of the shard
-
 ARGV[1]  key       any key; it need not exist
 ARGV[2...]         commands in lower case, such as hset or xgroup|create
 

@@ -16,13 +16,14 @@ Returns  {page, ...}  for the first of them, as far as the budget goes. A page i
                    missing | gap: the item after `position` was deleted, or the output is shorter than that
          spawned   a number that changes when the task spawns a child
 
-The record of an unfinished task gets the flag f, so that its end and its spawns wake the readers.
+The record of an unfinished task gets the flag f, so that its end and its spawns wake the readers. A user who only reads polls.
 ]]
 --- @include lib/record
 local SLICE, SLICES_MAX, READERS_TTL_MS = 16, 16, 60000
 local budget = 256 * 1024
+local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS[1] .. 'lease')
 -- first, as Redis allows it at maxmemory: output can be read when Redis is full
-redis.call('PERSIST', KEYS[1] .. 'lease')
+if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
 
 local function read_items(key, position, last)
   local items = {}
@@ -45,7 +46,7 @@ local function read_page(id, position, known_state, known_spawned)
     local last = tonumber(range[2]) or 0
     if range.err or position < (tonumber(range[1]) or 0) or position > last then return { 'gap', spawned, items } end
     local has_ended = string.find('sfc', task.state, 1, true)
-    if not has_ended and not string.find(task.flags, 'f', 1, true) then
+    if may_write and not has_ended and not string.find(task.flags, 'f', 1, true) then
       add_flag(task, 'f')
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
     end
@@ -54,6 +55,7 @@ local function read_page(id, position, known_state, known_spawned)
     if spawned >= 0 then spawned = tonumber(redis.pcall('HLEN', KEYS[1] .. 'spawned:' .. id)) or 0 end
   end
   if #items > 0 or state ~= known_state or spawned ~= known_spawned then return { state, spawned, items } end
+  if not may_write then return {} end
   redis.pcall('SADD', KEYS[1] .. 'output-readers:' .. id, ARGV[1])
   redis.call('PEXPIRE', KEYS[1] .. 'output-readers:' .. id, READERS_TTL_MS)
   return {}

@@ -14,6 +14,7 @@ import coordq
 from coordq import Client, ConsumerGroup, connect, connect_async
 from coordq.engine import acl, scripts
 from coordq.engine.redis_errors import ReplyError, translate
+from coordq.engine.redis_url import parse
 from coordq.errors import RedisAccessDenied
 from tests.clusters import Cluster
 from tests.fixtures.commands import Shell, end
@@ -255,7 +256,7 @@ def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
     lines = scripts.load("engine/hello").source.split("\n")
     number = next(at for at, line in enumerate(lines, 1) if "HSETNX" in line)
 
-    error = translate(ReplyError(reply.format(number)), "engine/hello", "shop")
+    error = translate(ReplyError(reply.format(number)), "engine/hello", parse("redis://h?ns=shop"))
 
     assert isinstance(error, RedisAccessDenied)
     assert "lacks +hsetnx. Apply the rules that `coordq acl writer --namespace shop`" in str(error)

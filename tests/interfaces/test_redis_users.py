@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 import coordq
+from coordq.errors import WaitTimeout
 from dashboard import sample
 from tests.fixtures.commands import Shell
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
@@ -91,8 +92,9 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
     lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory", "consensus")]
     lines += ["list", "stats", "top --once", "task approvals", "task events", "queue show mail"]
     lines += ["schedule show prices", "fleet status", "fleet topology show", "agent show writer"]
-    lines += ["agent stats", "bus groups", "memory stats", "memory search battery"]
-    lines += [f"plan {verb} spring-launch" for verb in ("show", "history", "conflicts")]
+    lines += ["agent stats", "bus groups", "memory stats", "memory search battery --no-count-use"]
+    lines += ["plan show spring-launch", "plan conflicts spring-launch"]
+    lines += ["plan history spring-launch texts"]
 
     for line in lines:
         result = reader(*line.split())
@@ -116,9 +118,30 @@ async def test_a_reader_serves_the_mcp_tools_that_read(shop: RestrictedShop) -> 
         for one in (*shop.tasks.values(), *shop.flows.values()):
             await call("task_why", id=one)
             await call("task_result", id=one)
-        assert await call("plan_show", plan="spring-launch")
         assert (await call("memory_search", query="battery"))["entries"]
         assert (await call("agent_list"))["agents"]
+        assert denials(shop.server, NAMESPACE) == []
+
+        assert await call("plan_show", plan="spring-launch")
+    assert denials(shop.server, NAMESPACE) in ([], ["sadd"])  # it tries to record the conflict
+    shop.server.ask("ACL", "LOG", "RESET")
+
+
+def test_a_reader_follows_output_and_searches_memory(shop: RestrictedShop) -> None:
+    """It asks again instead of being woken, and its search does not count as a use."""
+    with (
+        coordq.connect(shop.urls["writer"]) as writer,
+        coordq.connect(shop.urls["reader"]) as reader,
+    ):
+        task_id = writer.tasks.enqueue("unknown", queue="nowhere").id
+        with pytest.raises(WaitTimeout):
+            list(reader.tasks.stream(task_id, timeout=0.2))
+        writer.tasks.cancel(task_id)
+        assert [item.kind for item in reader.tasks.stream(task_id, timeout=60)] == ["end"]
+        assert denials(shop.server, NAMESPACE) == []
+
+        assert reader.memory.using(embedder="none").search("battery")
+    shop.server.ask("ACL", "LOG", "RESET")
 
 
 def test_a_reader_serves_each_page_of_the_dashboard(shop: RestrictedShop) -> None:

@@ -66,7 +66,11 @@ def test_a_script_keeps_to_the_common_dialect(name: str) -> None:
 
     assert [touch for touch in touches if touch.sets] == []
     assert [touch for touch in touches if touch.name not in DIALECT] == []
-    asks_first = {"acl_check_cmd"} if name == "engine/check_rights" else set()
+    asks_first = (
+        {"acl_check_cmd"}
+        if "redis.acl_check_cmd and" in source or "not redis.acl_check_cmd or" in source
+        else set()
+    )
     assert set(re.findall(NOT_EVERYWHERE, source)) == asks_first
 
 

@@ -23,7 +23,7 @@ from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.validation import check_text
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import PayloadTooLarge, ReadOnly, RedisFull
+from coordq.errors import PayloadTooLarge, ReadOnly, RedisAccessDenied, RedisFull
 
 LIMIT_MAX: Final = 1000
 QUESTION_TERMS_MAX: Final = 10_000
@@ -106,7 +106,7 @@ class MemorySearch:
                 valid = await engine.run(
                     calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
                 )
-            except (RedisFull, ReadOnly):
+            except (RedisFull, ReadOnly, RedisAccessDenied):
                 valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
-from coordq.engine import keys
+from coordq.engine import acl, keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, PAGE
 from coordq.engine.redis_url import RedisURL
@@ -77,8 +77,10 @@ class OutputWatcher:
         key = keys.mailbox(keys.root(self._engine.namespace, self._shard), self._mailbox)
         check_at = monotonic() + BLOCK_S
         try:
+            polls = await connection.run(acl.is_denied(self._shard, "blpop", key))
             while self._wanted:
-                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+                await asyncio.sleep(BLOCK_S if polls else 0)
+                reply = None if polls else await connection.block("BLPOP", key, timeout_s=BLOCK_S)
                 if reply:
                     ids = {reply[1], *(await connection.execute("LPOP", key, PAGE) or ())}
                     self._read_soon(one for one in self._wanted if one.task_id.encode() in ids)

@@ -24,6 +24,7 @@ from coordq.work.tasks.results.completion import CompletionKind
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
 """How often to ask Redis while messages keep coming: one may have been lost with a server."""
+_Wait = Callable[[float | None], Awaitable[T]]
 _Waiting = dict[str, list["asyncio.Future[T]"]]
 
 
@@ -47,7 +48,7 @@ class AsyncCompletionWaiter(Generic[T]):
 
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
-        with self.expect(subject, listen=timeout != 0) as wait:
+        with self.expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 known: T = ended
@@ -57,9 +58,7 @@ class AsyncCompletionWaiter(Generic[T]):
             return await wait(timeout)
 
     @contextmanager
-    def expect(
-        self, subject: str, *, listen: bool = True
-    ) -> Iterator[Callable[[float | None], Awaitable[T]]]:
+    def expect(self, subject: str, *, listen: bool = True) -> Iterator[_Wait[T]]:
         """Listens for an end that has not happened yet. Yields the function that waits for it.
 
         Raises RedisUnreachable when the client is closed.

@@ -22,7 +22,7 @@ from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.validation import check_text
 from coordq.engine.call import chunks
 from coordq.engine.sync_engine import Engine
-from coordq.errors import PayloadTooLarge, ReadOnly, RedisFull
+from coordq.errors import PayloadTooLarge, ReadOnly, RedisAccessDenied, RedisFull
 
 LIMIT_MAX: Final = 1000
 QUESTION_TERMS_MAX: Final = 10_000
@@ -105,7 +105,7 @@ class MemorySearch:
                 valid = engine.run(
                     calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
                 )
-            except (RedisFull, ReadOnly):
+            except (RedisFull, ReadOnly, RedisAccessDenied):
                 valid = engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)
