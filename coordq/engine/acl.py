@@ -54,11 +54,6 @@ def key_rule(namespace: str) -> str:
     return f"~{keys.root(namespace, '*')}*"
 
 
-def is_denied(shard: int, command: str, key: str) -> Call[bool]:
-    """Whether the user may not run a command on a key. Unlike a try, it is not in ACL LOG."""
-    return Call("engine/check_rights", shard, (key, command), bool)
-
-
 def check_rights(ns: str, shard: int) -> Call[None]:
     """Raises RedisAccessDenied unless the user may run all commands of the scripts, or only reads.
 
@@ -95,5 +90,5 @@ def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
     advice = f"Apply the rules that {lines} prints." if roles else "Grant that to this user."
     if named == ["eval"]:
         advice = f"Let an admin load the scripts with `coordq doctor`. Or: {advice}"
-    message = f"Redis does not allow {what}, because this user lacks {lacks}. {advice} ({text})"
+    message = f"Redis does not allow {what}, because this user lacks {lacks} ({text}). {advice}"
     return RedisAccessDenied(message, refused="command")

@@ -195,7 +195,7 @@ def test_a_user_who_lacks_another_command_is_told_or_unharmed(
         server.ask("ACL", "SETUSER", user, f"+{name}")
 
     assert "evalsha" in refused
-    assert all(f"lacks +{name}." in message for name, message in refused.items())
+    assert all(f"lacks +{name} (" in message for name, message in refused.items())
     assert Shell(server.url, namespace).json("queue", "audit")["findings"] == []
 
 
@@ -259,7 +259,7 @@ def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
     error = translate(ReplyError(reply.format(number)), "engine/hello", parse("redis://h?ns=shop"))
 
     assert isinstance(error, RedisAccessDenied)
-    assert "lacks +hsetnx. Apply the rules that `coordq acl writer --namespace shop`" in str(error)
+    assert re.search(r"lacks \+hsetnx .*`coordq acl writer --namespace shop`", str(error))
 
 
 @pytest.mark.integration

@@ -15,8 +15,8 @@ from typing import Any, Final
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
-from coordq.engine.acl import is_denied
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
 from coordq.errors import RedisAccessDenied, TaskNotFound, UnrecognizedData
 from coordq.integrations.rq import keys
 from coordq.integrations.rq.calls import TASK_FIELD
@@ -51,9 +51,9 @@ async def try_command(engine: AsyncEngine, *words: str | int) -> Any:
 
 async def has_rq(engine: AsyncEngine) -> bool:
     """Whether this Redis has queues of RQ; false on a Cluster. It adds nothing to ACL LOG."""
-    if engine.address.kind == "cluster" or await engine.run(is_denied(0, "scard", keys.queues())):
-        return False
-    return bool(await try_command(engine, "SCARD", keys.queues()))
+    is_denied = Call("engine/check_rights", 0, (keys.queues(), "scard"), bool)
+    can_ask = engine.address.kind != "cluster" and not await engine.run(is_denied)
+    return can_ask and bool(await try_command(engine, "SCARD", keys.queues()))
 
 
 async def read_job(engine: AsyncEngine, job_id: str) -> RQJob | None:

@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
-from coordq.engine import acl, keys
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, PAGE
+from coordq.engine.call import BLOCK_S, PAGE, Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed
 from coordq.work.tasks.operations import get_children
@@ -77,7 +77,8 @@ class OutputWatcher:
         key = keys.mailbox(keys.root(self._engine.namespace, self._shard), self._mailbox)
         check_at = monotonic() + BLOCK_S
         try:
-            polls = await connection.run(acl.is_denied(self._shard, "blpop", key))
+            cannot_block = Call("engine/check_rights", self._shard, (key, "blpop"), bool)
+            polls = await connection.run(cannot_block)
             while self._wanted:
                 await asyncio.sleep(BLOCK_S if polls else 0)
                 reply = None if polls else await connection.block("BLPOP", key, timeout_s=BLOCK_S)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
-from coordq.engine.acl import is_denied
+from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import RedisAccessDenied, TaskNotFound, UnrecognizedData
 from coordq.integrations.rq import keys
@@ -50,9 +50,9 @@ def try_command(engine: Engine, *words: str | int) -> Any:
 
 def has_rq(engine: Engine) -> bool:
     """Whether this Redis has queues of RQ; false on a Cluster. It adds nothing to ACL LOG."""
-    if engine.address.kind == "cluster" or engine.run(is_denied(0, "scard", keys.queues())):
-        return False
-    return bool(try_command(engine, "SCARD", keys.queues()))
+    is_denied = Call("engine/check_rights", 0, (keys.queues(), "scard"), bool)
+    can_ask = engine.address.kind != "cluster" and not engine.run(is_denied)
+    return can_ask and bool(try_command(engine, "SCARD", keys.queues()))
 
 
 def read_job(engine: Engine, job_id: str) -> RQJob | None:
