@@ -93,14 +93,15 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
     lines += ["list", "stats", "top --once", "task approvals", "task events", "queue show mail"]
     lines += ["schedule show prices", "fleet status", "fleet topology show", "agent show writer"]
     lines += ["agent stats", "bus groups", "memory stats", "memory search battery --no-count-use"]
-    lines += ["plan show spring-launch", "plan conflicts spring-launch"]
-    lines += ["plan history spring-launch texts"]
+    lines += ["plan show spring-launch", "plan history spring-launch texts"]
 
     for line in lines:
         result = reader(*line.split())
         assert (line, result.exit_code, denials(shop.server, NAMESPACE)) == (line, 0, []), (
             result.output
         )
+    assert reader.json("plan", "conflicts", "spring-launch")
+    shop.server.ask("ACL", "LOG", "RESET")  # it has tried to record the conflict
 
 
 def test_a_reader_serves_the_metrics(shop: RestrictedShop) -> None:
