@@ -70,7 +70,7 @@ def delete_tenant(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(_: Any) -> None:
         assert find_tenant(shard, "a") is None
 
-    return tenant_calls.delete_tenant(0, "a"), check
+    return tenant_calls.set_tenant_weight(0, "a", None), check
 
 
 @case
@@ -79,7 +79,7 @@ def list_tenants(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue_requests(task_requests(3, tenant="a"))
 
     def check(page: Any) -> None:
-        assert page.tenants == (tenant_calls.TenantView("a", 1, started=0, backlog=3),)
+        assert page == [tenant_calls.TenantView("a", 1, started=0, backlog=3)]
 
     return tenant_calls.list_tenants(0), check
 

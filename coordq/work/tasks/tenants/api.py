@@ -23,17 +23,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
     async def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
-            found: dict[str, TenantView] = {}
-            cursor, adds = "0", False
-            while True:
-                page = await self._engine.run(calls.list_tenants(shard, cursor, name=name))
-                for view in page.tenants:
-                    known = found.get(view.name) if adds else None
-                    found[view.name] = calls.add_parts(known, view) if known else view
-                cursor, adds = page.cursor, page.is_partial
-                if cursor == "0":
-                    break
-            parts += found.values()
+            parts += await self._engine.run(calls.list_tenants(shard, name=name))
         return calls.merge_tenants(parts)
 
     async def get(self, name: str) -> TenantView:
@@ -48,6 +38,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         queue: sets it for this queue only. The tenant need not have had a task yet.
         Raises InvalidInput (invalid-limit, invalid-name).
         """
+        weight = calls.check_weight(weight)
         for shard in range(self._shards):
             await self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
         return await self.get(name)
@@ -60,7 +51,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         """
         known = False
         for shard in range(self._shards):
-            known |= await self._engine.run(calls.delete_tenant(shard, name, queue=queue))
+            known |= await self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
         if not known and queue:
             raise NotFound(
                 f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
