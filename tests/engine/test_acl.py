@@ -51,7 +51,8 @@ def test_a_writer_has_each_command_that_a_script_names(server: Server) -> None:
     pairs = {"|".join(pair).lower() for pair in re.findall(r"'([A-Z]+)', '([A-Z]+)'", lua)}
 
     assert {"lpush", "zrevrange"} <= named
-    assert (named & known.keys()) | called <= first_words("writer")
+    # Only a supervisor runs a script with SCAN, which comes before the script's first write.
+    assert (named & known.keys()) | called <= first_words("writer") | {"scan"}
     assert pairs & known.keys() <= set(acl.commands("writer"))
 
 
