@@ -99,6 +99,8 @@ class TaskConsumer:
         self._window = QueueWindow(self._root, claim_filter)
         self._open = True
         self._calling = False
+        self._blocked = False
+        """The claim loop has found nothing, and waits for the wake-up of any task."""
         self._refusals = RefusalBackoff(_log)
         self._nonce = 0
         self._outcomes: list[tuple[ActiveClaim, TaskOutcome]] = []
@@ -259,7 +261,11 @@ class TaskConsumer:
             await self._window.wait(connection, timeout_s)
         elif self._open:
             wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
-            await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+            self._blocked = not saturated
+            try:
+                await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+            finally:
+                self._blocked = False
 
     # -- delayed tasks and probes --------------------------------------------------------------
 
@@ -320,6 +326,14 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
+        if most > OUTCOMES_MAX // 3 and any(
+            outcome.kind != "succeeded"
+            or (spec := active.claim.spec).flow
+            or spec.limits
+            or spec.parent
+            for active, outcome in self._outcomes[:most]
+        ):
+            most = OUTCOMES_MAX // 3
         batch = next(
             pages(self._outcomes, lambda one: one[0].claim.size + len(one[1].body), most), []
         )
@@ -335,7 +349,8 @@ class TaskConsumer:
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
-        refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
+        is_idle = self._is_idle_after(batch)
+        refill = 0 if is_idle or (is_sharded and batch and self._end_turn()) else len(batch)
         want = self._claims_wanted(refill + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = request = None
@@ -354,8 +369,15 @@ class TaskConsumer:
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
-        if is_sharded and not want:
+        if is_sharded and not want and not is_idle:
             await self._wake_claim_loop(connection)
+
+    def _is_idle_after(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
+        """Whether a claim would probably find nothing. If it is wrong, a wake-up follows."""
+        if not self._blocked or len(batch) != 1 or batch[0][1].kind != "succeeded":
+            return False
+        spec = batch[0][0].claim.spec
+        return not (spec.flow or spec.parent or spec.limits or spec.unique)
 
     async def _follow_up(
         self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult
