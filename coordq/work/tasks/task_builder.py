@@ -110,7 +110,7 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
-    A call has at most 500 requests and about 256 KiB.
+    A call has at most 500 requests, or 100 that may shed others, and about 256 KiB.
     """
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
@@ -124,7 +124,8 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             key = shard, template.on_full, template.batch_key
         places = open_.get(key)
-        if places is None or len(places) == BULK_MAX or sizes[key] >= PAGE_BYTES:
+        most = 100 if key[1] == "shed" else BULK_MAX
+        if places is None or len(places) == most or sizes[key] >= PAGE_BYTES:
             places = open_[key] = []
             sizes[key] = 0
             done.append((key[1], places))
