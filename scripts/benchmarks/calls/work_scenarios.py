@@ -30,7 +30,7 @@ durable = coordq.Agent("durable")
 async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -> None:
     """Uses all that a task can store and wait for."""
     for at in range(amount // 2 if child == "echo" else 0):
-        await ctx.step(f"step-{at}", lambda at=at: f"{at}{value}")  # type: ignore[misc]
+        await ctx.step(f"step-{at}", str, f"{at}{value}")
         ctx.log(value[:8000])
         ctx.progress(at, amount)
         await ctx.emit(value[:60_000])
@@ -111,7 +111,7 @@ async def durable_task(w: World) -> None:
 
 @with_values
 async def lost_workers(w: World) -> None:
-    """Claims of workers that stop, die or lose their leases."""
+    """Claims of workers that stop or die."""
     claims = await w.claim(me := f"{w.name}/0.0:a")
     request = heartbeat.HeartbeatRequest(w.name, tuple(one.key for one in claims), b"{}")
     await w.run(heartbeat.heartbeat(0, request))

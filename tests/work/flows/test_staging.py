@@ -53,7 +53,7 @@ def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
 def run_ready(flows: FlowClient) -> list[str]:
     """Run all ready tasks until none is left. Returns their keys in order."""
     ended: list[str] = []
-    while held := flows.shard.claim(200).claims:
+    while held := flows.take().values():
         ended += [json.loads(each.args)["key"] for each in held]
         flows.shard.finish(
             *(TaskOutcome("succeeded", each.id, each.fence, b'{"n":1}') for each in held)
@@ -90,7 +90,7 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     flows.finish(held["root"])
     assert sorted(run_ready(flows)) == ["behind", "join"]
     assert flows.outcome(submitted) == "succeeded"
-    graph = [get_graph_page(submitted.id, at) for at in range(8)]
+    graph = [get_graph_page(submitted.id, at) for at in range(20)]
     assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
 
 
