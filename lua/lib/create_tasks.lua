@@ -234,7 +234,7 @@ local function set_timers(group)
   redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
-  if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1) end
+  if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1, true) end
 end
 
 -- A new requirement: all workers of the queue check whether they can serve it.

@@ -94,7 +94,7 @@ local function claim_plain(wake)
   local reply, waited_ms, has_more = {}, -1, nil
   if list then reply, waited_ms, has_more = grant_plain(queue, list, want) end
   if not reply then return nil end
-  if wake and has_more then wake_workers(queue, list, 1) end
+  if wake and has_more then wake_workers(queue, list, 1, true) end
   return { reply, next_due and math.floor(next_due - now) or -1, #reply == 2 * want and 1 or 0,
     redis.call('SCARD', root .. 'routes'), waited_ms }
 end
