@@ -118,8 +118,7 @@ async def _unfinished_parents(engine: AsyncEngine, task: Task) -> list[tuple[str
     records = await read_records(engine, task.spec.depends_on)
     found: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
-        record = records[task_id]
-        if record is not None:
+        if (record := records[task_id]) is not None:
             before = read_task(task_id, record)
             found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]
     return found

@@ -115,8 +115,7 @@ def _unfinished_parents(engine: Engine, task: Task) -> list[tuple[str, str]]:
     records = read_records(engine, task.spec.depends_on)
     found: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
-        record = records[task_id]
-        if record is not None:
+        if (record := records[task_id]) is not None:
             before = read_task(task_id, record)
             found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]
     return found

@@ -25,7 +25,7 @@ class CompletionKind(Generic[T]):
     reported to the mailbox when they end. The reply raises NotFound."""
     read: Callable[[bytes], tuple[str, T]]
     """Reads a message of the mailbox: the id, and how it ended."""
-    at_once: int = 500
+    at_once: int = 100
     """How many ids a call takes."""
 
     def too_late(self, subject: str, timeout: float) -> WaitTimeout:

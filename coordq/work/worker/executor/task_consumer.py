@@ -26,7 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import pages
+from coordq.engine.call import PAGE_BYTES, pages
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
@@ -335,7 +335,8 @@ class TaskConsumer:
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
-        refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
+        is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
+        refill = 0 if is_full or (is_sharded and batch and self._end_turn()) else len(batch)
         want = self._claims_wanted(refill + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = request = None
@@ -354,7 +355,7 @@ class TaskConsumer:
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
-        if is_sharded and not want:
+        if (is_sharded or is_full) and not want:
             await self._wake_claim_loop(connection)
 
     async def _follow_up(
