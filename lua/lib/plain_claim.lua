@@ -44,10 +44,12 @@ local function grant_plain(queue, list, want)
   local texts, first = redis.call('MGET', unpack(keys)), next_fence()
   local worker, task = string.match(ARGV[1], '^[^:]+'), { version = '2', queue = queue }
   local sets, members, fences, reply, seen, bytes, waited_ms = {}, {}, {}, {}, {}, 0, 0
+  local bytes_left = 256 * 1024 -- as in lib/grant_claims, which takes over if the tasks do not fit
   local head, status_end, status -- most records begin like the one before them, up to the "{" of their arguments
   for i, id in ipairs(ids) do
     local text = texts[i]
-    if not text or seen[id] or #id ~= 22 or string.match(id, '^[0-9a-v]*()') ~= 23 then return nil end
+    if bytes_left <= 0 or not text or seen[id] or #id ~= 22 or string.match(id, '^[0-9a-v]*()') ~= 23 then return nil end
+    bytes_left = bytes_left - #text
     if not head or sub(text, 1, #head) ~= head then
       local rest, spec
       head, rest, status_end, spec = string.match(text, '^(q1([^\n]*)()\n([^\n]+)\n{)')
