@@ -4,8 +4,9 @@ agents/clear_hosted: removes all agents of a worker; shard 0 only.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    its name
+ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {name, ...} of the agents that no other worker hosts; they stay known, and are offline
+Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they stay known, and are offline
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -14,7 +15,8 @@ Returns  {name, ...} of the agents that no other worker hosts; they stay known, 
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local left = {}
-for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARGV[1])) do
+for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARGV[1], 100)) do
+  if budget <= 0 then return { ARGV[2] .. '+', left } end
   if remove_host(ARGV[1], name) then left[#left + 1] = name end
 end
-return left
+return { '', left }

@@ -29,7 +29,7 @@ local function check_workers(from)
     local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
     local alive = is_alive(worker)
     if not alive and remove_host(worker, name) then left = left + 1 end
-    from, budget = '(' .. (alive and worker .. '!' or pair), budget - (alive and 2 or 15)
+    from, budget = '(' .. (alive and worker .. '!' or pair), budget - 2
   end
   return from
 end

@@ -7,8 +7,9 @@ ARGV[1]  worker    its name; it has sent a heartbeat before
 ARGV[2...]         its agents, each:
          name      of the agent
          profile   JSON on one line
+last     cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  how many of them are new or have changed; -1 when the registry is full: nothing was changed
+Returns  {cursor, {how many of them are new or have changed}}; -1 when the registry is full: nothing was changed
 
 When two workers describe an agent differently, the last call counts: this happens while a new version of the agent
 is rolled out.
@@ -17,14 +18,13 @@ is rolled out.
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/agents
-local worker, names, mine = ARGV[1], {}, {}
+local from, worker, names, mine = tonumber(table.remove(ARGV)), ARGV[1], {}, {}
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for i = 2, #ARGV, 2 do
-  names[#names + 1] = ARGV[i]
-  mine[ARGV[i]] = true
+  names[#names + 1], mine[ARGV[i]] = ARGV[i], true
 end
-if not has_room_for(names) then return -1 end
+if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
 
 local function describe(name, profile)
@@ -40,8 +40,10 @@ local function describe(name, profile)
   end
 end
 
-for i = 2, #ARGV, 2 do
+for i = from or 2, #ARGV, 2 do
+  if budget <= 0 then return { tostring(i), { changed } } end
   local name = ARGV[i]
+  budget = budget - 15 - #ARGV[i + 1] / COMMAND_BYTES
   local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
   describe(name, ARGV[i + 1])
   redis.call('HDEL', KEYS[1] .. 'external-agents', name)
@@ -50,6 +52,7 @@ for i = 2, #ARGV, 2 do
   if not was_online then note_online(name, (known == 1 and 'again, ' or '') .. 'by worker ' .. worker) end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
+  if budget <= 0 then return { tostring(#ARGV + 1), { changed } } end
   if not mine[name] then remove_host(worker, name) end
 end
-return changed
+return { '', { changed } }

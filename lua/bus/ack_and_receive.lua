@@ -80,13 +80,11 @@ local function add_batch(group, stream, attempt, entries, note)
   batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
   if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
   for i = 1, #entries do
-    local entry = entries[i]
-    local header, body = entry[2][2], entry[2][4]
-    batches[at + 1], batches[at + 2], batches[at + 3] = entry[1], header or '', body or ''
-    if width == 4 then
-      header, body, batches[at + 4] = split_fields(entry[2])
-      batches[at + 2], batches[at + 3] = header, body
-    end
+    local fields = entries[i][2]
+    local header, body, details = fields[2], fields[4], nil
+    if width == 4 then header, body, details = split_fields(fields) end
+    batches[at + 1], batches[at + 2], batches[at + 3] = entries[i][1], header, body
+    if details then batches[at + 4] = details end
     at, bytes = at + width, bytes + #header + #body
   end
   budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
@@ -110,8 +108,7 @@ end
 -- Marks delivered entries as held, and remembers them for a repeated call: by the first and the last one, because
 -- nothing else that the consumer holds is between these. deliveries: how many they had before; nil: none.
 local function hold_entries(group, settings, stream, entries, deliveries)
-  local MANY = 24
-  local hold_ms = math.max(settings.visibility, tonumber(string.sub(ARGV[4], 2)) or 0)
+  local MANY, hold_ms = 24, math.max(settings.visibility, tonumber(string.sub(ARGV[4], 2)) or 0)
   local args, prefix, moment = {}, stream .. ' ', string.format('%d', now + hold_ms)
   for i = 1, #entries do
     args[2 * i - 1] = moment
@@ -195,12 +192,11 @@ local function read_stream(group, settings, stream, amount)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
   end
-  local remaining = drop_expired(group, stream, entries)
-  if #remaining > 0 then
-    hold_entries(group, settings, stream, remaining)
-    add_batch(group, stream, 1, remaining)
-    change_counter(group, 'taken', #remaining)
-  end
+  entries = drop_expired(group, stream, entries)
+  if #entries == 0 then return end
+  hold_entries(group, settings, stream, entries)
+  add_batch(group, stream, 1, entries)
+  change_counter(group, 'taken', #entries)
 end
 
 -- Delivers new messages of all lanes up to `lane_end`; streams take turns.
@@ -223,12 +219,6 @@ local function get_redelivery()
 --- @include lib/redelivery
   redelivery = { due = redeliver_due, deferred = read_deferred, release = release_previous, settle = return_message }
   return redelivery
-end
-
-local function get_event_reader()
---- @include lib/topic
---- @include lib/event_messages
-  return read_events
 end
 
 -- Nearly always all entries are still pending, and the reply of XACK says so by their number. Otherwise those count
@@ -326,7 +316,10 @@ local function receive_all(all_groups)
   end
   for _, group in ipairs(groups) do
     receive_lane(group, 'n', NORMAL_END)
-    if left > 0 and group.settings.wants_events then receive_from(group, get_event_reader()) end
+    if left > 0 and group.settings.wants_events then
+--- @include lib/event_messages
+      receive_from(group, read_events)
+    end
   end
   for _, group in ipairs(groups) do receive_lane(group, 'l', '+inf') end
 end

@@ -39,16 +39,18 @@ local function is_elsewhere(stream, id, due)
   return pending_entry and pending_entry[2] ~= consumer
 end
 
-local unread_key, held = KEYS[1] .. 'bus:unread-index:' .. group, nil
+local unread_key, held, later = KEYS[1] .. 'bus:unread-index:' .. group, nil, {}
 local function status_of(channel)
   local unread = redis.call('ZMSCORE', unread_key, 'c' .. channel, 'n' .. channel, 'l' .. channel)
   if unread[1] or unread[2] or unread[3] then return 1 end
-  held = held or redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
-  for i = 1, #held, 2 do
-    local stream, id = string.match(held[i], '^([^ ]+) (.+)$')
-    if stream and string.sub(stream, 2) == channel and is_elsewhere(stream, id, tonumber(held[i + 1])) then return 2 end
+  if not held then
+    held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
+    for i = 1, #held < 2 * HELD_MAX and #held or 0, 2 do
+      local stream, name, id = string.match(held[i], '^(.([^ ]*)) (.+)$')
+      if name and not later[name] then later[name] = is_elsewhere(stream, id, tonumber(held[i + 1])) end
+    end
   end
-  return #held == 2 * HELD_MAX and 2 or 0
+  return (later[channel] or #held == 2 * HELD_MAX) and 2 or 0
 end
 
 local reply = { '' }

@@ -74,27 +74,21 @@ local function check_group(group, text)
   end
 end
 
-local function redeliver_now(group, stream, consumer)
-  local pending = redis.call('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group, '-', '+', 100, consumer)
-  for _, pending_entry in ipairs(pending) do
-    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', '0', stream .. ' ' .. pending_entry[1])
-  end
-  add_markers(group, 1)
-  budget = budget - #pending
-end
-
 local function remove_dead_consumers(group, stream)
   local key = KEYS[1] .. 'bus:s:' .. stream
   local consumers = redis.pcall('XINFO', 'CONSUMERS', key, group)
   for _, fields in ipairs(consumers.err and {} or consumers) do
-    local name, pending
+    local facts = {}
+    for i = 1, #fields, 2 do facts[fields[i]] = fields[i + 1] end
+    local name = facts.name
     budget = budget - 2
-    for i = 1, #fields, 2 do
-      if fields[i] == 'name' then name = fields[i + 1] elseif fields[i] == 'pending' then pending = fields[i + 1] end
-    end
     if name and name ~= '-' and not is_alive(name) then
-      if tonumber(pending) > 0 then
-        redeliver_now(group, stream, name)
+      if tonumber(facts.pending) > 0 then
+        for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
+          budget = budget - 1
+          redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', '0', stream .. ' ' .. pending_entry[1])
+        end
+        add_markers(group, 1)
       else
         redis.call('XGROUP', 'DELCONSUMER', key, group, name)
         removed_consumers = removed_consumers + 1
@@ -109,7 +103,6 @@ local function delete_channel(channel, groups)
   end
   for group in pairs(groups) do
     redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, 'c' .. channel.name, 'n' .. channel.name, 'l' .. channel.name)
-    budget = budget - 1
   end
   redis.call('UNLINK', KEYS[1] .. 'bus:ch:' .. channel.name, KEYS[1] .. 'bus:channel-groups:' .. channel.name,
     KEYS[1] .. 'bus:pending-acks:' .. channel.name)

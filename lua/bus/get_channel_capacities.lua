@@ -3,6 +3,9 @@ bus/get_channel_capacities: returns all capacities that were set.
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  flat: channel or pattern, "<entries> <bytes>", ...
+ARGV[1]  cursor    see lib/pages
+
+Returns  {cursor, {channel or pattern, "<entries> <bytes>", ...}}
 ]]
-return redis.call('HGETALL', KEYS[1] .. 'bus:capacities')
+local page = redis.call('HSCAN', KEYS[1] .. 'bus:capacities', ARGV[1] == '' and '0' or ARGV[1], 'COUNT', 500)
+return { page[1] == '0' and '' or page[1], page[2] }

@@ -24,12 +24,10 @@ local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local function describe(name, used)
   local channel, counts = load_channel(name), {}
   if channel.v ~= version and string.sub(name, 1, 1) ~= '~' then channel.max, channel.bytes = capacity_of(name) end
-  for lane in string.gmatch('cnl', '.') do
-    counts[#counts + 1] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name)
-  end
+  for lane in string.gmatch('cnl', '.') do counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
   budget = budget - 15 - #groups / 4
-  return { name, used, counts[1], counts[2], counts[3], channel.b, channel.max, channel.bytes, channel.published,
+  return { name, used, counts.c, counts.n, counts.l, channel.b, channel.max, channel.bytes, channel.published,
     channel.removed, groups, math.max(channel.c, channel.n, channel.l) }
 end
 

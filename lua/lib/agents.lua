@@ -132,6 +132,7 @@ end
 
 -- Returns true when this was the last worker that hosted the agent.
 local function remove_host(worker, name)
+  budget = budget - 15
   if remove_pair(worker, name) == 1 and not is_online(name) then
     note_offline(name, 'worker ' .. worker .. ' was its last host')
     return true

@@ -23,17 +23,15 @@ local ENTRY_BYTES = 100
 local channels = {}
 
 local function load_channel(name)
-  local channel = channels[name]
-  if channel then return channel end
+  if channels[name] then return channels[name] end
   local read = redis.call('HMGET', KEYS[1] .. 'bus:ch:' .. name,
     'v', 'lanes', 'b', 'max', 'bytes', 'in', 'out', 'wc', 'wn', 'wl', 'largest')
   for i = 3, 11 do read[i] = read[i] and tonumber(read[i]) or 0 end
-  channel = {
+  channels[name] = {
     name = name, v = read[1], lanes = read[2] or '', b = read[3], max = read[4], bytes = read[5], published = read[6],
     removed = read[7], c = read[8], n = read[9], l = read[10], largest = read[11],
   }
-  channels[name] = channel
-  return channel
+  return channels[name]
 end
 
 local function count_entries(channel)
@@ -126,11 +124,10 @@ end
 -- is free.
 local function wake_publishers(channel)
   local WANTED_MS, TOKENS_MAX = 2500, 64
-  local entries = nil
   if now - math.max(channel.c, channel.n, channel.l) > WANTED_MS then return end
+  local entries = count_entries(channel)
   for lane in string.gmatch('cnl', '.') do
     if now - channel[lane] <= WANTED_MS then
-      entries = entries or count_entries(channel)
       local share = lane == 'c' and 1.1 or lane == 'n' and 0.8 or 0.64
       if entries < channel.max * share and (channel.b < channel.bytes * share or entries == 0) then
         local key, tokens = KEYS[1] .. 'bus:space:' .. lane .. channel.name, {}

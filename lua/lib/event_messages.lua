@@ -5,6 +5,7 @@ A group whose patterns begin with task, flow, fleet, ... is also a consumer grou
 capped by those who write it, read or not. Field e of bus:g:<group> is the last entry that the group has read, so that
 it can be told when entries were deleted before it read them.
 ]]
+--- @include lib/topic
 local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
 
 -- Returns the topic of an entry: task.succeeded, flow.ended, fleet.leader-elected.

@@ -3,11 +3,11 @@ topology/history: returns the last versions of the topology, newest first; shard
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {{version, at_ms, who, why, text}, ...}: up to 32, including the current one
+ARGV[1]  cursor    "" to begin, then what the last call returned; a page has one version, which may be large
+
+Returns  {cursor, {{version, at_ms, who, why, text}, ...}}: up to 32, including the current one
 ]]
-local found = {}
-for _, entry in ipairs(redis.call('LRANGE', KEYS[1] .. 'topology:past', 0, -1)) do
-  local version, at, who, why, text = string.match(entry, '^(%d+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)$')
-  if version then found[#found + 1] = { tonumber(version), at, who, why, text } end
-end
-return found
+local at = tonumber(ARGV[1]) or 0
+local entry = redis.call('LINDEX', KEYS[1] .. 'topology:past', at)
+local version, at_ms, who, why, text = string.match(entry or '', '^(%d+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)$')
+return { entry and tostring(at + 1) or '', version and { { tonumber(version), at_ms, who, why, text } } or {} }

@@ -51,6 +51,21 @@ def test_agents_of_dead_workers_leave_in_pages(fleet: ShardClient) -> None:
     assert set(delta.offline_since) == {f"agent-{worker}" for worker in WORKERS[:300]}
 
 
+def test_a_worker_with_many_agents_registers_them_in_pages(shard: ShardClient) -> None:
+    """It also replaces and removes them so."""
+    shard.heartbeat(worker="w", info=b"{}")
+    first, second = WORKERS[:200], WORKERS[150:]
+
+    costs = [
+        measure(shard.engine, calls.set_hosted_agents("w", dict.fromkeys(names, AgentProfile())))
+        for names in (first, second)
+    ]
+    costs.append(measure(shard.engine, calls.clear_hosted_agents("w")))
+
+    assert [cost.result for cost in costs] == [200, 200, sorted(second)]
+    assert max(cost.commands for cost in costs) < 900
+
+
 def test_breakers_are_read_in_pages(shard: ShardClient) -> None:
     """They keep their order."""
     cost = measure(shard.engine, get_breakers(*WORKERS))

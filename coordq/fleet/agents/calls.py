@@ -83,14 +83,16 @@ class RegistryDelta:
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
     """Register the agents of a worker; returns how many are new or changed, -1 for no room."""
     args = [text for name, one in agents.items() for text in (name, one.text())]
-    return Call("agents/set_hosted", 0, (worker, *args), int)
+    return Call("agents/set_hosted", 0, (worker, *args, ""), lambda got: sum(got[1]), paged=True)
 
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:
     """Remove the agents of a worker; returns those that no worker has now."""
-    return Call(
-        "agents/clear_hosted", 0, (worker,), lambda reply: [name.decode() for name in reply]
-    )
+
+    def read(reply: Any) -> list[str]:
+        return [name.decode() for name in reply[1]]
+
+    return Call("agents/clear_hosted", 0, (worker, ""), read, paged=True)
 
 
 def register_agent(

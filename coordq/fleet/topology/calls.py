@@ -99,9 +99,10 @@ def get_history() -> Call[tuple[TopologyVersion, ...]]:
     """The last versions, newest first, up to 32."""
 
     def read(reply: Any) -> tuple[TopologyVersion, ...]:
-        return tuple(_read(*entry) for entry in reply)
+        entries = dict.fromkeys(map(tuple, reply[1]))  # a new version repeats one on the next page
+        return tuple(_read(*entry) for entry in entries)
 
-    return Call("topology/history", 0, (), read)
+    return Call("topology/history", 0, ("",), read, paged=True)
 
 
 def _read(version: int, at_ms: bytes, who: bytes, why: bytes, text: bytes) -> TopologyVersion:

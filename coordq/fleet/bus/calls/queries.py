@@ -289,12 +289,12 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
 
 def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
     """All capacities that were set, sorted by name. They are the same on every shard."""
-    return Call("bus/get_channel_capacities", shard, (), _read_capacities)
+    return Call("bus/get_channel_capacities", shard, ("",), _read_capacities, paged=True)
 
 
 def _read_capacities(reply: Any) -> list[ChannelCapacity]:
     found = []
-    for name, value in sorted(zip(reply[::2], reply[1::2], strict=True)):
+    for name, value in sorted(set(zip(reply[1][::2], reply[1][1::2], strict=True))):
         entries, _, size = value.partition(b" ")
         if entries.isdigit() and size.isdigit():  # otherwise coordq did not write it
             found.append(ChannelCapacity(name.decode(errors="replace"), int(entries), int(size)))
