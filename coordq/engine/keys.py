@@ -49,7 +49,7 @@ def queue(root: str, queue: str) -> str:
 
 
 def queues(root: str) -> str:
-    """Names of all queues ever used: SET."""
+    """Names of all queues, until they are removed as unused: SET."""
     return f"{root}queues"
 
 
@@ -101,6 +101,11 @@ def events(root: str) -> str:
 def unique(root: str, digest: str) -> str:
     """The task that holds a unique key: STRING, its id."""
     return f"{root}unique:{digest}"
+
+
+def wakeups(root: str) -> str:
+    """Wake-ups for workers with very many queues or task names: STREAM, capped, expires."""
+    return f"{root}wakeups"
 
 
 def marker(root: str, queue: str, route: str) -> str:
