@@ -40,14 +40,13 @@ local function load_session(id)
   return session
 end
 
--- Returns the participants in a state, in the order of joining.
+-- Returns the participants in a state, in any order.
 local function participants_of(id, state)
   local participants, all = {}, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. id)
   for i = 1, #all, 2 do
     local status, position = string.match(all[i + 1], '^(%l) %d+ (%d+) ')
     if status == state then participants[#participants + 1] = { name = all[i], nth = tonumber(position) } end
   end
-  table.sort(participants, function(a, b) return a.nth < b.nth end)
   return participants
 end
 
@@ -96,6 +95,7 @@ end
 -- Returns whose turn follows: the next in the order of joining, and after the last the first.
 local function next_speaker(session, name)
   local participants = participants_of(session.id, 'j')
+  table.sort(participants, function(a, b) return a.nth < b.nth end)
   for i, participant in ipairs(participants) do
     if participant.name == name then return participants[i % #participants + 1].name end
   end

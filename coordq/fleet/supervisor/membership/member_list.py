@@ -182,7 +182,7 @@ def read_heartbeats(
     last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
     workers whose info is needed.
     """
-    args = (epoch, last_read_ms, *wanted, "")
+    args: tuple[Argument, ...] = (epoch, last_read_ms, *wanted, "")
     return Call("supervisor/read_heartbeats", 0, args, _read_snapshot, paged=True)
 
 

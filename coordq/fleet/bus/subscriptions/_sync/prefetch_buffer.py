@@ -38,6 +38,7 @@ from coordq.fleet.bus.subscriptions.received_messages import (
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
+START_PAGE: Final = 200
 PREFETCH_S: Final = 0.1
 """For so long a message may wait in the buffer: Redis adds this to its visibility timeout."""
 GAP: Final = "ebus.gap"
@@ -183,7 +184,7 @@ class PrefetchBuffer:
         """Begins deliveries in Redis. Marks the entries that it does not hold any more."""
         for shard in {entry.shard for entry in entries}:
             held = [each for each in entries if each.shard == shard and each.given.place != GAP]
-            for some in chunks(held):
+            for some in chunks(held, START_PAGE):
                 started = self._engine.run(
                     start_deliveries(shard, self.consumer, [one.given for one in some])
                 )
