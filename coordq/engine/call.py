@@ -20,6 +20,8 @@ BLOCK_S: Final = 2.0
 """No command blocks for longer: a wake-up can be lost, so Redis is asked again."""
 PAGE: Final = 500
 """How many items one call handles, unless it has a limit of its own."""
+SMALL_PAGE: Final = 40
+"""How many tasks one call changes, such as by cancelling them: that takes Redis up to 3 ms."""
 PAGE_BYTES: Final = 256 * 1024
 """A call that carries several values ends with the one that reaches this size."""
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ def cleanup(
     *,
     dead_ms: int = 0,
     events_ms: int = 0,
-    limit: int = 200,
+    limit: int = SMALL_PAGE,
     epoch: int | None = None,
 ) -> Call[TaskCleanupPage]:
     """Delete what is too old, at most `limit` of each kind.
@@ -70,14 +70,10 @@ def cleanup(
 
 def remove_unused_queues(
     shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
-) -> Call[tuple[set[str], bytes]]:
+) -> Call[set[str]]:
     """Find or remove those of up to 100 queues that are unused; see the script for the actions."""
-
-    def read(reply: Any) -> tuple[set[str], bytes]:
-        return {name.decode() for name in reply[0]}, reply[1]
-
-    args = (epoch, action, unused_ms, " ".join(names))
-    return Call("tasks/remove_unused_queues", shard, args, read)
+    script, args = "tasks/remove_unused_queues", (epoch, action, unused_ms, " ".join(names))
+    return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +81,7 @@ class PromoteResult:
     """What one call did."""
 
     count: int
-    """How many due entries were processed, at most 100."""
+    """How many due entries were processed, at most 50."""
     due_in_ms: int | None
     """Time until the next one is due; None: nothing is scheduled."""
 
