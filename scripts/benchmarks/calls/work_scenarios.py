@@ -10,12 +10,12 @@ from typing import Any
 
 import coordq
 from benchmarks.calls.world import HOUR_S, World, agent, scenario, together, with_values
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call
 from coordq.errors import QueueFull
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.tasks.audit import calls as audit
-from coordq.work.tasks.audit.api import PAGE, Audit
+from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
 from coordq.work.tasks.calls import heartbeat
 from coordq.work.tasks.calls.code_versions import list_code_versions, register_code_version
@@ -116,7 +116,7 @@ async def lost_workers(w: World) -> None:
     request = heartbeat.HeartbeatRequest(w.name, tuple(one.key for one in claims), b"{}")
     await w.run(heartbeat.heartbeat(0, request))
     await w.run(start_suspect(claims[0].key))
-    await w.run(heartbeat.release(0, [one.key for one in claims], claimants=[me]))
+    await w.run(heartbeat.release(0, [one.key for one in claims[:SMALL_PAGE]], claimants=[me]))
     await w.claim(me)
     page = await w.run(heartbeat.release_worker_claims(0, w.name))
     while page.cursor:
@@ -208,7 +208,7 @@ async def overviews(w: World) -> None:
 async def audits(w: World) -> None:
     """The supervisor's audit, and the calls that it makes only for large or damaged data."""
     await Audit(w.client.engine).run()
-    ids = [one.id for one in await w.client.tasks.list(queue="backlog", limit=PAGE)]
+    ids = [one.id for one in await w.client.tasks.list(queue="backlog", limit=SMALL_PAGE)]
     await w.run(audit.repair_inconsistency(0, [("task", one) for one in ids]))
     await w.run(audit.set_queue_counters(0, "backlog", "outdated", Counter()))
     await w.run(audit.count_queue_page(0, "default", "due", "", "0"))
