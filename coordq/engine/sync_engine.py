@@ -19,7 +19,7 @@ import redis
 
 from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
-from coordq.engine import connect_errors, fake, replication, schema
+from coordq.engine import acl, connect_errors, fake, replication, schema
 from coordq.engine.call import Argument, Call, next_page
 from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import (
@@ -34,7 +34,7 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder, connection_options, pack, read_reply
-from coordq.errors import RedisFull, SchemaMismatch
+from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
 
 T = TypeVar("T")
 SENT_AHEAD_MAX = 2
@@ -94,6 +94,7 @@ class Engine:
         self._locator: ServerLocator | None = (
             None if address.kind == "fake" else make_locator(address)
         )
+        self._rights_checked: set[int] = set()
         self.drop_connections()
         self._closed = False
         _engines.add(self)
@@ -181,7 +182,14 @@ class Engine:
 
     # -- one exchange --------------------------------------------------------------------------
 
+    def _check_rights(self, shard: int, *, refresh: bool = False) -> None:
+        if shard not in self._rights_checked:
+            call = acl.check_rights(self.namespace, shard)
+            call.read(self._run_by_sha_or_source(call, self._encoder.pack(call), refresh=refresh))
+            self._rights_checked.add(shard)
+
     def _run_script(self, call: Call[Any], packed: bytes, *, refresh: bool = False) -> Any:
+        self._check_rights(call.shard, refresh=refresh)
         try:
             return self._run_by_sha_or_source(call, packed, refresh=refresh)
         except SchemaMismatch:
@@ -246,7 +254,9 @@ class Engine:
             reply = connection.receive(block_s + REPLY_TIMEOUT_S if block_s else None)
             self._check_not_replaced(connection)
         except redis.RedisError as error:
-            translated = translate(error, what, rotating=self.address.has_rotating_login)
+            translated = translate(error, what, self.address)
+            if isinstance(translated, ConnectionLost | RedisAccessDenied):
+                self._rights_checked.clear()
             if isinstance(translated, ConnectionLost):
                 connection.close()
             else:
@@ -275,6 +285,7 @@ class Engine:
         if call.replicas or call.paged:
             return None
         try:
+            self._check_rights(call.shard)
             connection = self._get_connection(call.shard)
         except ConnectionLost:
             return None

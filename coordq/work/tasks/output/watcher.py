@@ -17,7 +17,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, PAGE
+from coordq.engine.call import BLOCK_S, PAGE, Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed
 from coordq.work.tasks.operations import get_children
@@ -77,8 +77,11 @@ class OutputWatcher:
         key = keys.mailbox(keys.root(self._engine.namespace, self._shard), self._mailbox)
         check_at = monotonic() + BLOCK_S
         try:
+            cannot_block = Call("engine/check_rights", self._shard, (key, "blpop"), bool)
+            polls = await connection.run(cannot_block)
             while self._wanted:
-                reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
+                await asyncio.sleep(BLOCK_S if polls else 0)
+                reply = None if polls else await connection.block("BLPOP", key, timeout_s=BLOCK_S)
                 if reply:
                     ids = {reply[1], *(await connection.execute("LPOP", key, PAGE) or ())}
                     self._read_soon(one for one in self._wanted if one.task_id.encode() in ids)
