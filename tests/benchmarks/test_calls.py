@@ -18,11 +18,14 @@ from benchmarks.calls.benchmark import measure, replace_data, uncalled_scripts
 from benchmarks.calls.meter import CallCost, CallMeter
 from benchmarks.calls.world import SCENARIOS, Sizes, World
 from benchmarks.redis_server import BenchmarkServer
+from tests.forms import by_form
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.has_long_form]
 
 SMALL: Final = Sizes(tasks=1000, queues=300, groups=100, workers=3, steps=8, batch=8)
 LARGE: Final = SMALL._replace(tasks=4000, queues=1200, groups=400)
+LEFT_OUT: Final = by_form(short="whole_audit", long="")
+"""It takes as long as all others together, and `repairs` calls the same scripts."""
 GROWTH_MAX: Final = 2.5
 FLOORS: Final = {"work": 1000, "size": 200_000}
 """Commands with the elements of their replies, and bytes. So little may be one full page."""
@@ -52,10 +55,11 @@ def runs() -> CountedRuns:
             for sha in digests:
                 await w.client.engine.execute(0, "EVALSHA", sha, 0)
 
+        chosen = {name: one for name, one in SCENARIOS.items() if name != LEFT_OUT}
         found = []
         for sizes in (SMALL, LARGE):
             replace_data(server, sizes)
-            found.append(measure(meter, sizes, {"planted": planted} | SCENARIOS))
+            found.append(measure(meter, sizes, {"planted": planted} | chosen))
     return CountedRuns(found[0][0], found[1][0], found[0][1] + found[1][1])
 
 

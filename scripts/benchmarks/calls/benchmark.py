@@ -35,7 +35,7 @@ from coordq.engine import scripts
 GOAL_MS: Final = 5.0
 REPEAT_S: Final = 10.0
 """A scenario is not repeated after so long: its many pages are repeats enough."""
-GIVE_UP_S: Final = 180.0
+GIVE_UP_S: Final = 600.0
 COPY: Final = "redis.call('SET', 'copy', ARGV[1]) return redis.call('GET', 'copy')"
 SERVER_OPTIONS: Final = ("--lua-time-limit", "600000")
 """A slow script delays the others, and does not make them fail."""

@@ -205,9 +205,15 @@ async def overviews(w: World) -> None:
 
 
 @scenario
-async def audits(w: World) -> None:
-    """The supervisor's audit, and the calls that it makes only for large or damaged data."""
+async def whole_audit(w: World) -> None:
+    """The supervisor's audit, which reads all data."""
     await Audit(w.client.engine).run()
+
+
+@scenario
+async def repairs(w: World) -> None:
+    """One page of each script of the audit, which calls some only for large or damaged data."""
+    await w.run(audit.recount_queue(0, [f"queue-{at}" for at in range(SMALL_PAGE)]))
     ids = [one.id for one in await w.client.tasks.list(queue="backlog", limit=SMALL_PAGE)]
     await w.run(audit.repair_inconsistency(0, [("task", one) for one in ids]))
     await w.run(audit.set_queue_counters(0, "backlog", "outdated", Counter()))
