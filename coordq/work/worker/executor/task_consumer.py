@@ -26,7 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import pages
+from coordq.engine.call import PAGE_BYTES, pages
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
@@ -350,8 +350,9 @@ class TaskConsumer:
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
         is_idle = self._is_idle_after(batch)
-        refill = 0 if is_idle or (is_sharded and batch and self._end_turn()) else len(batch)
-        want = self._claims_wanted(refill + extra + min(0, self._slots.free))
+        is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
+        skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
+        want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = request = None
         try:
@@ -369,7 +370,7 @@ class TaskConsumer:
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
-        if is_sharded and not want and not is_idle:
+        if (is_sharded or is_full) and not want and not is_idle:
             await self._wake_claim_loop(connection)
 
     def _is_idle_after(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
