@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import read_each
-from coordq.engine.call import Call
+from coordq.engine.call import Argument, Call
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit, read_limit
 
 
@@ -103,7 +103,7 @@ def release_waiting(shard: int, name: str, rest: Sequence[bytes] = ()) -> Call[l
 
     The reply is the `rest` of the next call, and empty at the end.
     """
-    args = (name, *(rest or [b"0"]))
+    args: tuple[Argument, ...] = (name, *(rest or [b"0"]))
     return Call("limits/release_waiting", shard, args, lambda left: [] if left == [b"0"] else left)
 
 

@@ -59,6 +59,14 @@ OUTCOMES = [
 ]
 SETTINGS = ["1 0 0 0 0", "0 1 0 0 0", "0 0 5 2 0", ""]
 """Paused, strict, bounded, none."""
+READERS: dict[bytes, list[Any]] = {
+    b"string": ["GET"],
+    b"hash": ["HGETALL"],
+    b"set": ["SMEMBERS"],
+    b"list": ["LRANGE", 0, -1],
+    b"zset": ["ZRANGE", 0, -1, "WITHSCORES"],
+    b"stream": ["XRANGE", "-", "+"],
+}
 
 enqueues = st.tuples(st.just("enqueue"), st.sampled_from(OPTIONS), st.sampled_from([1, 1, 3, 70]))
 wants = st.sampled_from([1, 2, 10, 100])
@@ -128,14 +136,7 @@ class BothPaths:
             facts.type(name).ttl(name)
         found = facts.execute()
         for name, kind in zip(names, found[::2], strict=True):
-            command, *rest = {
-                b"string": ["GET"],
-                b"hash": ["HGETALL"],
-                b"set": ["SMEMBERS"],
-                b"list": ["LRANGE", 0, -1],
-                b"zset": ["ZRANGE", 0, -1, "WITHSCORES"],
-                b"stream": ["XRANGE", "-", "+"],
-            }[kind]
+            command, *rest = READERS[kind]
             values.execute_command(command, name, *rest)
         return {
             name[len(root) :]: (

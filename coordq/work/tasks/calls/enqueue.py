@@ -46,11 +46,11 @@ def enqueue(request: TaskRequest, *, on_full: str | None = None) -> Call[Enqueue
     """Enqueue one task. The reply raises QueueFull when the request asks for that."""
     template = request.template
     mode = on_full or template.on_full
-    args = (
+    args: tuple[Argument, ...] = (
         _mode(mode, template),
         *template.group_args,
         request.mailbox,
-        1,
+        "1",
         request.id,
         request.args,
     )

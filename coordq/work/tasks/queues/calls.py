@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import SMALL_PAGE, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -192,7 +192,7 @@ def purge_queue(
     shard: int, name: str, rest: Sequence[bytes] = (), *, limit: int = SMALL_PAGE
 ) -> Call[tuple[int, list[bytes]]]:
     """Cancel ready and scheduled tasks. The reply is how many, and the next `rest`, if any."""
-    args = (check_name("queue", name), limit, *rest)
+    args: tuple[Argument, ...] = (check_name("queue", name), limit, *rest)
     return Call("tasks/purge_queue", shard, args, lambda reply: (int(reply[0]), reply[1:]))
 
 

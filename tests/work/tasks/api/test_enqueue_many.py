@@ -118,7 +118,8 @@ def test_waiting_enqueues_the_tasks_that_fit(client: Client) -> None:
         client.tasks.enqueue_many(
             [("job", {"n": n}) for n in range(8)], queue="small", on_full="wait", on_full_timeout=0
         )
-    assert [task.args["n"] for task in client.tasks.list(queue="small")] == [4, 3, 2, 1, 0]
+    listed = reversed(client.tasks.list(queue="small"))
+    assert [task.args for task in listed] == [{"n": n} for n in range(5)]
 
 
 def test_force_ignores_max_backlog(client: Client) -> None:
