@@ -103,7 +103,7 @@ def release_waiting(shard: int, name: str, rest: Sequence[bytes] = ()) -> Call[l
 
     The reply is the `rest` of the next call, and empty at the end.
     """
-    args = (name, *(rest or [b"0"]))
+    args: tuple[str | bytes, ...] = (name, *(rest or [b"0"]))
     return Call("limits/release_waiting", shard, args, lambda left: [] if left == [b"0"] else left)
 
 

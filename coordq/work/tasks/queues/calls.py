@@ -192,8 +192,8 @@ def purge_queue(
     shard: int, name: str, rest: Sequence[bytes] = (), *, limit: int = SMALL_PAGE
 ) -> Call[tuple[int, list[bytes]]]:
     """Cancel ready and scheduled tasks. The reply is how many, and the next `rest`, if any."""
-    args = (check_name("queue", name), limit, *rest)
-    return Call("tasks/purge_queue", shard, args, lambda reply: (int(reply[0]), reply[1:]))
+    check_name("queue", name)
+    return Call("tasks/purge_queue", shard, (name, limit, *rest), lambda got: (got[0], got[1:]))
 
 
 def get_queues(

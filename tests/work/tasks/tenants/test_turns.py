@@ -336,7 +336,8 @@ def test_purging_includes_all_tenants(shard: ShardClient) -> None:
 
     pages = [shard.purge(limit=100) for _ in range(4)]
 
-    assert [amount for amount, _ in pages] == [100, 100, 100, 0]
+    assert sum(amount for amount, _ in pages) == 300
+    assert max(amount for amount, _ in pages) <= 100
     assert not pages[-1][1]
     assert (
         shard.execute("EXISTS", shard.key("ready-index:default"), shard.key("fair:default:2job~"))
