@@ -258,10 +258,9 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     while #tasks < want and scanned < SCAN_MAX and work < WORK_MAX and not get_queue_settings(name).paused do
       local list, others, lists_read = best_list(name, served, preference)
       if not list then break end
-      work = work + 16 + lists_read
       local amount = others and math.min(want - #tasks, 8) or want - #tasks
       local found = take_tasks(name, list, amount, tasks, seen)
-      scanned = scanned + math.max(1, found)
+      scanned, work = scanned + math.max(1, found), work + (limits_exist and 64 or 16) + lists_read
       if not others and found < amount then break end
     end
   end

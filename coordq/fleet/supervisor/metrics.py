@@ -17,6 +17,8 @@ from typing import Any, Final
 from coordq.work.worker import agent_stats
 from coordq.work.worker.agent_stats import whole_or_zero as _whole
 
+QUEUES_MAX: Final = 100
+"""The report has the rates of so many queues, the busiest ones."""
 WINDOW_S: Final = 60.0
 COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "reclaimed")
 """The counters of a queue."""
@@ -166,6 +168,7 @@ class RateMeter:
         fleet = self._fleet
         slots = sum(slots_of(info) for info in self._last_workers.values())
         busy = sum(_whole(info.get("running")) for info in self._last_workers.values())
+        busiest = sorted(self._queues, key=lambda name: -self._queues[name].rate(*COUNTERS))
         return {
             "window_s": WINDOW_S,
             **{f"{name}_s": fleet.rate(f"queue {name}") for name in COUNTERS},
@@ -177,7 +180,8 @@ class RateMeter:
             "overhead_percent": fleet.overhead(),
             "wait_ms": _percentiles(fleet.waits),
             "run_ms": _percentiles(fleet.runs),
-            "queues": {name: self._queue_facts(name) for name in sorted(self._queues)},
+            "queues": {name: self._queue_facts(name) for name in sorted(busiest[:QUEUES_MAX])},
+            "queues_left_out": len(busiest[QUEUES_MAX:]),
             "workers": {name: self._worker_facts(name) for name in sorted(self._workers)},
             "agents": {name: _agent_facts(self._agents[name]) for name in sorted(self._agents)},
         }

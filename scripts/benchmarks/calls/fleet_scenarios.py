@@ -16,11 +16,13 @@ from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
 from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
+from coordq.fleet.bus.sessions.calls import PEOPLE_MAX
 from coordq.fleet.supervisor import calls, election_mode, spawner_registry, stored_settings
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.membership import member_list
 from coordq.fleet.supervisor.services.auditor import Auditor
 from coordq.fleet.supervisor.services.metrics import ServiceStats
+from coordq.fleet.supervisor.services.worker_monitor import CHANGES_PAGE
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.supervisor import services
 from coordq.integrations.rq import calls as rq
@@ -40,7 +42,7 @@ async def leader(w: World) -> None:
     won = await w.run(calls.acquire_leadership(calls.LeaderCandidate("leader", HOUR_S * 1000)))
     term = LeadershipTerm(w.client.engine, name="leader", epoch=won.leader.epoch)
     await w.run(calls.publish_epoch(0, term.epoch))
-    beats = {f"member-{at}": 0 for at in range(w.sizes.workers)} | {w.name: 0}
+    beats = {f"member-{at}": 0 for at in range(CHANGES_PAGE - 1)} | {w.name: 0}
     await w.run(member_list.forget_on_shard(0, term.epoch, beats))
     duties = services(SupervisorSettings(stuck_after_s=0.001))
     for service in (*duties, ServiceStats(duties)):
@@ -163,9 +165,9 @@ async def listeners(w: World) -> None:
 @with_values
 async def sessions(w: World) -> None:
     """A session with many participants and turns."""
-    people = [f"guest-{at}" for at in w.batch[:999]]
+    people = [f"guest-{at}" for at in w.batch[: PEOPLE_MAX - 1]]
     await together(w.client.bus.add_group(new_group(f"@{one}")) for one in people)
-    limits: Any = {"max_participants": 1000, "max_bytes": 2**30, "max_turns": 100_000}
+    limits: Any = {"max_participants": PEOPLE_MAX, "max_bytes": 2**30, "max_turns": 100_000}
     session = await w.client.sessions.open(participants=people[1:], agent=w.name, **limits)
     await session.invite(people[0])
     for _ in w.batch[:100]:

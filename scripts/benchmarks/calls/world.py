@@ -36,11 +36,13 @@ class Sizes(NamedTuple):
     steps: int = 10_000
     batch: int = 1_000
     """Items that a scenario passes at once: more than fit into one call."""
+    readers: int = 1_000
+    """How many of the groups, at most, read the same topics."""
 
     def scaled(self, scale: float) -> Sizes:
         """A share of the data. Batches stay as they are, and flows have at least as many steps."""
         tasks, queues, groups, workers, steps = (round(one * scale) for one in self[:5])
-        return Sizes(tasks, queues, groups, workers, max(steps, self.batch), self.batch)
+        return Sizes(tasks, queues, groups, workers, max(steps, self.batch), *self[5:])
 
 
 agent = coordq.Agent("bench")
@@ -137,7 +139,8 @@ async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
     await together(tasks.enqueue("other", queue="tenants", tenant=f"t{at}") for at in many)
     await tasks.enqueue_many([(f"name-{at}", {}) for at in many], queue="names", priority="low")
     for at in range(sizes.groups):
-        await client.bus.add_group(new_group(f"group-{at}", "orders.*", f"topic-{at}.*"))
+        shared = "orders.*" if at < sizes.readers else "refunds.*"
+        await client.bus.add_group(new_group(f"group-{at}", shared, f"topic-{at}.*"))
         await client.bus.publish(f"topic-{at}.created", at)
     await _add_fleet(client, sizes.workers)
 

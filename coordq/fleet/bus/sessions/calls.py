@@ -25,7 +25,8 @@ TURNS_MAX: Final = 100_000
 BYTES: Final = 8 * 1024 * 1024
 BYTES_MAX: Final = 2**30
 PEOPLE: Final = 64
-PEOPLE_MAX: Final = 1_000
+PEOPLE_MAX: Final = 100
+"""Each turn is listed for all participants in one call."""
 IDLE_S: Final = 86_400.0
 KEPT_S: Final = 86_400.0
 PAGE: Final = 500

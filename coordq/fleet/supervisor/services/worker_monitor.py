@@ -45,7 +45,7 @@ CPU_SHARE: Final = 0.05
 """The largest part of a core that it uses: in a very large fleet rounds are less frequent."""
 AT_ONCE: Final = 500
 """For how many workers a round asks for their info."""
-CHANGES_PAGE: Final = 200
+CHANGES_PAGE: Final = 100
 PUBLISH_S: Final = 1.0
 REPORT_TTL_MS: Final = 15_000
 SERVER_S: Final = 30.0

@@ -366,7 +366,7 @@ class SessionsAPI(APIBase):
             order: "free", or "round-robin": participants speak in turn, in the order of joining.
             max_turns: how many turns it may have.
             max_bytes: how large its turns may be together.
-            max_participants: how many agents may take part.
+            max_participants: how many agents may take part, up to 100.
             idle_timeout: it closes after this many seconds without a turn.
             retention: seconds for which it is kept after it has closed.
             deadline: it closes after this many seconds in any case. 0: never.
