@@ -67,6 +67,11 @@ def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
     return Call(call.script, call.shard, (*call.args[:-1], reply[0]), join)
 
 
+def sum_of_pages(reply: list[Any]) -> int:
+    """Reads the reply of a paged script that returns `{cursor, {count}}`."""
+    return int(sum(reply[1]))
+
+
 def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
     """Yields `items`, `size` at a time."""
     for start in range(0, len(items), size):

@@ -4,7 +4,7 @@ bus/get_groups: returns consumer groups with their settings, counters and consum
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     one group; "" for all
-ARGV[2]  cursor    "0" to begin, then what the last call returned; "0" again at the end
+ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms, ...}}, ...}}
          settings  see lib/group
@@ -28,9 +28,9 @@ local found = {}
 if ARGV[1] ~= '' then
   local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', ARGV[1])
   if settings then found[1] = describe(ARGV[1], settings) end
-  return { '0', found }
+  return { '', found }
 end
 local cursor = scan_each('HSCAN', KEYS[1] .. 'bus:groups', ARGV[2], function(group, settings)
   found[#found + 1] = describe(group, settings)
 end)
-return { cursor == '' and '0' or cursor, found }
+return { cursor, found }

@@ -1,18 +1,18 @@
 --[[
-bus/search_delivery_log: finds the lines about a message in up to eight pages of lib/delivery_log.
+bus/search_delivery_log: finds the lines about a message in lib/delivery_log.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        of the message
-ARGV[2]  cursor    "+" to begin, then what the last call returned
+ARGV[2]  cursor    "" to begin, then what the last call returned
 
-Returns  {cursor, line, ...}
+Returns  {cursor, {line, ...}}
          cursor  "" when the publication was found, or the log is at its end
          line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
 ]]
-local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARGV[1], 1, 20), { '' }
+local PAGES_MAX, key, wanted, lines = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARGV[1], 1, 20), {}
 
--- Adds the lines of a page to the reply. Returns whether the publication is among them.
+-- Adds the lines of a page of the log. Returns whether the publication is among them.
 local function search(page)
   local places, at = {}, string.find(page, wanted, 1, true)
   while at do
@@ -24,19 +24,18 @@ local function search(page)
     local nth = #(ends or '') / 2
     while nth > 0 and string.sub(ends, 2 * nth - 1, 2 * nth) ~= string.sub(ARGV[1], 21) do nth = nth - 1 end
     if nth > 0 then
-      reply[#reply + 1] = string.format('%s-%d %s', ms, number + nth - 1, rest)
+      lines[#lines + 1] = string.format('%s-%d %s', ms, number + nth - 1, rest)
       if string.match(rest, '^published ') then return true end
     end
   end
   return false
 end
 
-local cursor = ARGV[2]
-if cursor == '+' and search(redis.call('GET', key) or '') then return reply end
+local cursor = ARGV[2] == '' and '+' or ARGV[2]
+if cursor == '+' and search(redis.call('GET', key) or '') then return { '', lines } end
 for _ = 1, PAGES_MAX do
   local page = redis.call('XREVRANGE', key .. ':older', cursor, '-', 'COUNT', 1)[1]
-  if not page or search(page[2][2]) then return reply end
+  if not page or search(page[2][2]) then return { '', lines } end
   cursor = '(' .. page[1]
 end
-reply[1] = cursor
-return reply
+return { cursor, lines }

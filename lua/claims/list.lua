@@ -1,17 +1,16 @@
 --[[
-claims/list: returns which agents outside workers hold the claims of one page of leases.
+claims/list: returns which agents outside workers hold claims, a page a call.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  cursor    0, or what the last call returned
+ARGV[1]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {member, claimant, ...}}
-         cursor    0 after the last page
          member    "id|fence" of a lease that has not expired; it may be in several pages
 ]]
 --- @include lib/clock
 --- @include lib/claim_holder
-local page, found = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[1], 'COUNT', 500), {}
+local page, found = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[1] == '' and '0' or ARGV[1], 'COUNT', 500), {}
 for i = 1, #page[2], 2 do
   local holder, is_worker = holder_of(page[2][i])
   if holder and not is_worker and tonumber(page[2][i + 1]) > now then
@@ -19,4 +18,4 @@ for i = 1, #page[2], 2 do
     found[#found + 1] = holder
   end
 end
-return { page[1], found }
+return { page[1] == '0' and '' or page[1], found }

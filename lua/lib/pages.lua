@@ -1,5 +1,8 @@
 --[[
-lib/pages: walks a key as far as lib/work_budget allows. A cursor is "" at the start and at the end.
+lib/pages: reads large keys over several calls, each as far as lib/work_budget allows.
+
+A cursor is "" at the start and at the end. Use scan_each for one HASH or ZSET, scan_members for a SET or for nested keys,
+scan_together to return several keys as they are, and read_entries for a STREAM.
 ]]
 --- @include lib/work_budget
 -- Calls visit(name, value) for the members of a HASH (HSCAN) or ZSET (ZSCAN), and returns the next cursor. A member
@@ -20,6 +23,31 @@ local function scan_each(command, key, cursor, visit, count)
     at, from = page[1], ''
   until at == '0'
   return ''
+end
+
+-- Returns the state for scan_members. Its cursor is that state as JSON.
+local function read_cursor(cursor)
+  return cursor and cursor ~= '' and cjson.decode(cursor) or {}
+end
+
+-- Calls each(member, inner) for the members of a SET (SSCAN), HASH (HSCAN) or ZSET (ZSCAN). `inner` is the state for a
+-- nested scan, such as that of the ready lists of a queue. Both functions return true if the call has to stop there.
+-- The state keeps the members that were read but not visited yet, so the guarantees of SCAN hold.
+local function scan_members(command, key, state, each)
+  local STEP_COST, pending = 2.5, state.pending or {}
+  state.pending = pending
+  while #pending > 0 or state.cursor ~= '0' do
+    if budget <= 0 then return true end
+    if #pending > 0 then
+      state.inner, budget = state.inner or {}, budget - STEP_COST
+      if each(pending[#pending], state.inner) then return true end
+      pending[#pending], state.inner = nil, nil
+    else
+      local page = redis.call(command, key, state.cursor or '0', 'COUNT', '50')
+      for i = 1, #page[2], command == 'SSCAN' and 1 or 2 do pending[#pending + 1] = page[2][i] end
+      state.cursor, budget = page[1], budget - STEP_COST * (1 + #pending / 8)
+    end
+  end
 end
 
 -- Reads the next page of several keys, each given as "<command> <name>". Their cursors are the words of one, "-" for a key

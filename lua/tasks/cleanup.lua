@@ -7,7 +7,7 @@ ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 ARGV[2]  dead_ms   dead letters older than this are deleted; 0 = none
 ARGV[3]  events_ms events older than this are deleted; 0 = none
 ARGV[4]  ended_at  position in the list of ended tasks to continue at, 0 to begin
-ARGV[5]  queues_at position in the queues to continue at, "" to begin
+ARGV[5]  queues_at cursor of the queues to continue at, "" to begin
 ARGV[6]  limit     how many dead letters and ended tasks to look at, 1 to 1000
 
 Returns  {dead, events, ended, lists, ended_at, queues_at}
@@ -25,7 +25,7 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
 --- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/paged_scan
+--- @include lib/pages
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local limit = tonumber(ARGV[6])
@@ -59,8 +59,8 @@ local function remove_expired_from_ended(at)
   return removed, #ids == limit and at + limit - removed or 0
 end
 
-local function remove_empty_lists(position)
-  local state, removed = read_position(position), 0
+local function remove_empty_lists(cursor)
+  local state, removed = read_cursor(cursor), 0
   local stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, function(name, lists)
     return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. name, lists, function(list)
       if redis.call('EXISTS', KEYS[1] .. 'ready:' .. name .. ':' .. list,

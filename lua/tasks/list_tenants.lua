@@ -4,19 +4,19 @@ tasks/list_tenants: returns the weights, started tasks and backlogs of tenants, 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  tenant    only this one; "" for all
-ARGV[2]  position  "" to begin, then what the page before returned
+ARGV[2]  cursor    "" to begin, then what the page before returned
 
-Returns  {position, {tenant, weight, started, backlog, weights, ...}}
+Returns  {cursor, {tenant, weight, started, backlog, weights, ...}}
          started   tasks started since it was first seen
          backlog   entries in its ready lists, including outdated ones
          weights   {queue, weight, ...} where another weight counts
-         position  "" after the last page. It walks the tenants and then the queues: add up the rows of a tenant
+         cursor    "" after the last page. It walks the tenants and then the queues: add up the rows of a tenant
 ]]
 --- @include lib/clock
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/paged_scan
-local only, state, fairness, rows = ARGV[1], read_position(ARGV[2]), get_fairness(), {}
+--- @include lib/pages
+local only, state, fairness, rows = ARGV[1], read_cursor(ARGV[2]), get_fairness(), {}
 state.tenants, state.queues = state.tenants or {}, state.queues or {}
 
 local function format_weight(text) return fairness.format_pass(1 / fairness.stride_for(text)) end

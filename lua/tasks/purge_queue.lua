@@ -4,11 +4,10 @@ tasks/purge_queue: cancels the ready and scheduled tasks of a queue, a page a ca
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  queue     its name
-ARGV[2]  limit     how many at most, 1 to 1000
-ARGV[3...]         none to begin, then the places that the last call returned
+ARGV[2]  limit     how many at most in one call, 1 to 1000
+ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {cancelled, place, ...}
-         place     "<cursor> <key>": a scan that is not complete; none when the queue is purged
+Returns  {cursor, {cancelled}}
 
 Scheduled tasks and those that wait for a limit share their indexes with other queues. These are scanned only for as
 long as the queue's counters say that there is something to find.
@@ -70,7 +69,8 @@ local function purge_page(cursor, key, state)
   return page[1] ~= '0' and page[1] or nil
 end
 
-local places = ARGV[3] and { unpack(ARGV, 3) } or { '0 ' .. SLOTS, '0 due' }
+-- the scans that are not complete, each as "<cursor> <key>"
+local places = ARGV[3] ~= '' and cjson.decode(ARGV[3]) or { '0 ' .. SLOTS, '0 due' }
 purge_ready_lists()
 while left > 0 and #places > 0 do
   local cursor, key = string.match(table.remove(places), '^(%d+) (.*)$')
@@ -87,4 +87,4 @@ while left > 0 and #places > 0 do
   left = left - 5 * LOOK_COST
 end
 flush_changes()
-return { cancelled, unpack(places) }
+return { #places > 0 and cjson.encode(places) or '', { cancelled } }

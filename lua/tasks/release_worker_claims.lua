@@ -5,11 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead, such as a fleet spawner or an operator
 ARGV[2]  worker    its name
-ARGV[3]  cursor    0 to begin, then what the last call returned
-ARGV[4]  reason    crash (counts as a crash of each task) | shutdown
+ARGV[3]  reason    crash (counts as a crash of each task) | shutdown
+ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {cursor, released}
-         cursor    0 when all claims have been seen, else call again with it
+Returns  {cursor, {released}}
 
 Call it only when all processes of the worker are known to have ended: silence is no proof, and what is taken from a
 living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
@@ -23,15 +22,14 @@ living worker runs twice. What it claims after a page was read is left to the ne
 --- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
-local PAGE, FIRST_PAGE_AGAIN = 100, '-1'
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
-local crash = ARGV[4] == 'crash'
-local page = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[3] == FIRST_PAGE_AGAIN and '0' or ARGV[3], 'COUNT', PAGE)
-local released = 0
+local crash, at = ARGV[3] == 'crash', ARGV[4] == '' and '0' or ARGV[4]
+local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
+local cursor, released = page[1] == '0' and '' or page[1], 0
 for i = 1, #page[2], 2 do
   if released >= work_left then
-    page[1] = ARGV[3] == '0' and FIRST_PAGE_AGAIN or ARGV[3]
+    cursor = at -- the next call reads this page again
     break
   end
   local member = page[2][i]
@@ -45,4 +43,4 @@ for i = 1, #page[2], 2 do
   end
 end
 flush_changes()
-return { page[1], released }
+return { cursor, { released } }

@@ -6,11 +6,11 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  epoch     the leader's
 ARGV[2]  action    find | remove | markers: delete the markers of queues that were removed, a page a call
 ARGV[3]  unused_ms for how long nothing must have happened in a queue
-ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the position, "" to begin
+ARGV[4]  subject   "queue queue ...", at most 100, which no worker serves; for markers the cursor, "" to begin
 
-Returns  {position, {queue, ...}}
+Returns  {cursor, {queue, ...}}
          queue     is unused on this shard, or unknown to it
-         position  for markers: where to go on; "" at the end
+         cursor    for markers: where to go on; "" at the end
 
 The field `unused` of queue:<name> is "<since_ms> <sum of its totals>". It is written anew when the sum has changed. Dead
 letters have no index by queue, so a queue in which a task has failed stays while any dead letter from before that

@@ -11,12 +11,12 @@ ARGV[5]  low       tasks at which it takes more again
 ARGV[6]  max_bytes bytes, 0 = no limit
 ARGV[7]  fair      1 or 0: whether tenants take turns, or the oldest task is next
 ARGV[8]  shards    how many the namespace has
-ARGV[9]  position  "" to begin; then what the call before returned, and the other settings are ignored
+ARGV[9]  cursor    "" to begin; then what the call before returned, and the other settings are ignored
 
-Returns  {position, {field, value, ...}}  the queue as it is now, once the position is ""
+Returns  {cursor, {field, value, ...}}  the queue as it is now, once the cursor is ""
 
 A new order is applied to the ready lists a page a call. The field `reorder` holds the state of that walk, see
-lib/paged_scan, so that any later call completes it.
+lib/pages, so that any later call completes it.
 ]]
 --- @include lib/layout
 --- @include lib/clock
@@ -24,7 +24,7 @@ lib/paged_scan, so that any later call completes it.
 --- @include lib/backlog_share
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/paged_scan
+--- @include lib/pages
 local name = ARGV[1]
 local function given(at) return ARGV[9] == '' and ARGV[at] or '' end
 local key = KEYS[1] .. 'queue:' .. name
@@ -45,7 +45,7 @@ end
 settings_cache = {}
 local settings = get_queue_settings(name)
 local index, stored = KEYS[1] .. 'ready-index:' .. name, redis.call('HGET', key, 'reorder')
-local state, turns_change = read_position(stored), unfair ~= (before.unfair or false)
+local state, turns_change = read_cursor(stored), unfair ~= (before.unfair or false)
 if turns_change or settings.strict ~= before.strict then state, stored = { turns = state.turns or turns_change }, true end
 local stopped = stored and scan_members('ZSCAN', index, state, function(list, tenants)
   local fair_key = state.turns and string.sub(list, -1) == '~' and KEYS[1] .. 'fair:' .. name .. ':' .. list
@@ -53,7 +53,7 @@ local stopped = stored and scan_members('ZSCAN', index, state, function(list, te
     get_fairness().reset_pass(name, list, tenant)
   end) then return true end
   update_ready_index(name, list)
-  steps_left = steps_left - 1
+  budget = budget - 2.5
 end)
 if stopped then redis.call('HSET', key, 'reorder', cjson.encode(state)) else redis.call('HDEL', key, 'reorder') end
 if not settings.paused and ARGV[9] == '' then

@@ -7,11 +7,11 @@ ARGV[1]  tenant    its name
 ARGV[2]  weight    WEIGHT_MIN to WEIGHT_MAX; "" deletes it: then the general weight counts at the queue. Without
                    a queue it deletes the tenant, which starts over with weight 1
 ARGV[3]  queue     where it counts, in place of the general weight; "" for the general one
-ARGV[4]  position  "" to begin, then what the page before returned
+ARGV[4]  cursor    "" to begin, then what the page before returned
 
-Returns  {position, known}
+Returns  {cursor, known}
          known     1 when the tenant had a weight there, else 0
-         position  "" after the last page
+         cursor    "" after the last page
 
 The time that a tenant has waited counts: the rest of the way to its next turn grows or shrinks with its stride. Later
 pages only shorten it to the new stride, which is safe to repeat. A deleted tenant that has ready tasks stays known, with
@@ -21,9 +21,9 @@ the weight 1.
 --- @include lib/clock
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/paged_scan
+--- @include lib/pages
 local tenant, weight, where, is_first, fairness = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '', get_fairness()
-local general_key, state, has_tasks = KEYS[1] .. 'tenants', read_position(ARGV[4]), false
+local general_key, state, has_tasks = KEYS[1] .. 'tenants', read_cursor(ARGV[4]), false
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', general_key)
 local key = where == '' and general_key or KEYS[1] .. 'weights:' .. where
@@ -46,7 +46,7 @@ local function move_passes(queue, lists)
     local rest = is_first and (pass - first) * (after / before) or math.min(pass - first, after)
     redis.call('ZADD', fair_key, fairness.format_pass(first + rest), tenant)
     fairness.update_index(queue, list)
-    steps_left = steps_left - 3
+    budget = budget - 7.5
   end)
 end
 

@@ -190,9 +190,17 @@ class ShardClient:
         return self.engine.run(queue.set_queue_options(self.shard, name, **settings))
 
     def purge(self, name: str = "default", limit: int = 500) -> tuple[int, bool]:
-        """Cancel waiting tasks. Returns how many, and whether to call again."""
-        cancelled, rest = self.engine.run(queue.purge_queue(self.shard, name, limit=limit))
-        return cancelled, bool(rest)
+        """Cancel a page of the waiting tasks. Returns how many, and whether another follows."""
+        cursor, (cancelled,) = next(self.pages(queue.purge_queue(self.shard, name, limit=limit)))
+        return cancelled, bool(cursor)
+
+    def pages(self, call: Call[Any]) -> Iterator[list[Any]]:
+        """Runs a paged call one page at a time, and yields each reply as Redis has sent it."""
+        cursor: bytes | None = None
+        while cursor != b"":
+            reply = self.run(Call(call.script, call.shard, (*call.args[:-1], cursor or b""), list))
+            yield reply
+            cursor = reply[0]
 
     def stats(self) -> queue.NamespaceStats:
         """Statistics of the namespace."""

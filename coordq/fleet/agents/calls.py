@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_ms
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, sum_of_pages
 from coordq.fleet.agents.model import AgentProfile
 from coordq.work.tasks.calls.agent_totals import AgentTotals, read_totals
 
@@ -83,7 +83,7 @@ class RegistryDelta:
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
     """Register the agents of a worker; returns how many are new or changed, -1 for no room."""
     args = [text for name, one in agents.items() for text in (name, one.text())]
-    return Call("agents/set_hosted", 0, (worker, *args, ""), lambda got: sum(got[1]), paged=True)
+    return Call("agents/set_hosted", 0, (worker, *args, ""), sum_of_pages, paged=True)
 
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:

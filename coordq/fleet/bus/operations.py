@@ -60,12 +60,7 @@ async def groups(
     """Reads all consumer groups, or one, summed over all shards, by name."""
     found: list[GroupView] = []
     for shard in range(1 if first_shard_only else engine.shards):
-        cursor = "0"
-        while True:
-            cursor, page = await engine.run(queries.get_groups(shard, name, cursor=cursor))
-            found += page
-            if cursor == "0":
-                break
+        found += await engine.run(queries.get_groups(shard, name))
     return queries.merge_groups(found)
 
 

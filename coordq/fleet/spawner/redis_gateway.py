@@ -126,12 +126,8 @@ class RedisGateway:
         """Release all claims of a worker whose processes have exited; returns how many."""
         total = 0
         for shard in range(self._engine.shards):
-            cursor: int | None = 0
-            while cursor is not None:
-                call = release_worker_claims(shard, worker, cursor=cursor, reason=reason)
-                page = await call_until_answered(self._engine, call, log=_log)
-                total += 0 if page is None else page.count
-                cursor = page.cursor if page is not None and page.cursor else None
+            call = release_worker_claims(shard, worker, reason=reason)
+            total += await call_until_answered(self._engine, call, log=_log) or 0
             # the worker is known to be dead: the failure detector must not count it as silent
             await call_until_answered(self._engine, forget_worker(shard, worker, 0), log=_log)
         return total

@@ -97,21 +97,11 @@ class AsyncFleetAPI(AsyncAPIBase):
                     f"To end it, use `coordq fleet workers stop {worker}`.",
                     worker=worker,
                 )
-        given_back = await self._release_claims(worker)
-        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
-        await self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
-        return given_back
-
-    async def _release_claims(self, worker: str) -> int:
         given_back = 0
         for shard in range(self._shards):
-            cursor: int | None = 0
-            while cursor is not None:
-                released = await self._engine.run(
-                    release_worker_claims(shard, worker, cursor=cursor)
-                )
-                given_back += released.count
-                cursor = released.cursor or None
+            given_back += await self._engine.run(release_worker_claims(shard, worker))
+        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
+        await self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
         return given_back
 
     async def set_expected_size(self, size: int | None) -> None:

@@ -103,14 +103,14 @@ def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
     return Call("tasks/list_ready_routes", shard, (text, ROUTES_PAGE // len(queues), *queues), read)
 
 
-def list_external_claims(shard: int, cursor: int) -> Call[tuple[int, dict[bytes, str]]]:
-    """Read the next cursor, 0 at the end, and by claim the agents outside workers that hold one."""
+def list_external_claims(shard: int) -> Call[dict[bytes, str]]:
+    """Read which agents outside workers hold claims, by claim."""
 
-    def read(reply: Any) -> tuple[int, dict[bytes, str]]:
+    def read(reply: Any) -> dict[bytes, str]:
         pairs = zip(reply[1][::2], reply[1][1::2], strict=True)
-        return int(reply[0]), {key: name.decode(errors="replace") for key, name in pairs}
+        return {key: name.decode(errors="replace") for key, name in pairs}
 
-    return Call("claims/list", shard, (cursor,), read)
+    return Call("claims/list", shard, ("",), read, paged=True)
 
 
 def renew_claim(

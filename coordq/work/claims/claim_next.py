@@ -275,10 +275,7 @@ async def external_holders(engine: AsyncEngine) -> list[str]:
     """Returns the agent of each claim that is held outside workers."""
     holders: dict[bytes, str] = {}
     for shard in range(engine.shards):
-        cursor = None
-        while cursor != 0:
-            cursor, page = await engine.run(list_external_claims(shard, cursor or 0))
-            holders |= page
+        holders |= await engine.run(list_external_claims(shard))
     return list(holders.values())
 
 

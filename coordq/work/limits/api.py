@@ -47,9 +47,7 @@ class AsyncLimitsAPI(AsyncAPIBase):
 
     async def _wake(self, name: str) -> None:
         for shard in range(self._shards):
-            rest = await self._engine.run(calls.release_waiting(shard, name))
-            while rest:
-                rest = await self._engine.run(calls.release_waiting(shard, name, rest))
+            await self._engine.run(calls.release_waiting(shard, name))
 
     async def get(self, name: str, /) -> LimitView:
         """Returns a limit, or one key of it, as it is now. Raises NotFound (limit-not-found)."""

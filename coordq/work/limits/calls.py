@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote
@@ -98,13 +97,9 @@ def delete_limit(shard: int, name: str) -> Call[bool]:
     return Call("limits/set", shard, (name, ""), lambda reply: reply == 1)
 
 
-def release_waiting(shard: int, name: str, rest: Sequence[bytes] = ()) -> Call[list[bytes]]:
-    """Let a page of the tasks that wait for a limit try again.
-
-    The reply is the `rest` of the next call, and empty at the end.
-    """
-    args: tuple[str | bytes, ...] = (name, *(rest or [b"0"]))
-    return Call("limits/release_waiting", shard, args, lambda left: [] if left == [b"0"] else left)
+def release_waiting(shard: int, name: str) -> Call[None]:
+    """Let the tasks that wait for a limit try again."""
+    return Call("limits/release_waiting", shard, (name, ""), lambda _: None, paged=True)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:

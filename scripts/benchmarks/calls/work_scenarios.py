@@ -118,9 +118,7 @@ async def lost_workers(w: World) -> None:
     await w.run(start_suspect(claims[0].key))
     await w.run(heartbeat.release(0, [one.key for one in claims[:SMALL_PAGE]], claimants=[me]))
     await w.claim(me)
-    page = await w.run(heartbeat.release_worker_claims(0, w.name))
-    while page.cursor:
-        page = await w.run(heartbeat.release_worker_claims(0, w.name, cursor=page.cursor))
+    await w.run(heartbeat.release_worker_claims(0, w.name))
     await w.run(heartbeat.unregister_worker(0, w.name))
     await w.client.queues.purge(w.name)
     await w.client.tasks.cancel_many(queue=w.name)
@@ -139,7 +137,7 @@ async def claims(w: World) -> None:
     assert held is not None
     await held.beat()
     await w.client.memory.assignments()
-    await w.run(list_external_claims(0, 0))
+    await w.run(list_external_claims(0))
     await held.finish(w.value(), cost=1)
     await w.client.tasks.claim(me="outsider", names=["missing"], queues=["names", "tenants"])
     await w.client.tasks.claim(me="outsider", role="missing", queues=[w.name])

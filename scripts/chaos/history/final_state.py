@@ -13,7 +13,7 @@ from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus import keys as bu_keys
-from coordq.fleet.bus.calls.queries import GroupView, get_groups, merge_groups
+from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
 from coordq.work.tasks.blobs.model import inline_part
@@ -97,7 +97,8 @@ def read_bus_state(engine: Engine) -> BusFinalState:
         dead_letters |= _dead_messages(engine, shard)
         for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)
-    views = merge_groups(view for shard in range(engine.shards) for view in _groups(engine, shard))
+    shards = range(engine.shards)
+    views = merge_groups(view for shard in shards for view in engine.run(get_groups(shard)))
     counters = {view.name: view.counters for view in views if not view.group.ephemeral}
     return BusFinalState(in_flight, ready_streams, entries, dead_letters, transcripts, counters)
 
@@ -118,15 +119,6 @@ def _entries(engine: Engine, shard: int, prefix: str) -> dict[str, int]:
             if stream[1:2] != "~" and stream[1:] != FANOUT_TOPIC:
                 found[stream] = int(engine.execute(shard, "XLEN", key))
     return found
-
-
-def _groups(engine: Engine, shard: int) -> Iterator[GroupView]:
-    cursor = "0"
-    while True:
-        cursor, page = engine.run(get_groups(shard, cursor=cursor))
-        yield from page
-        if cursor == "0":
-            return
 
 
 def _dead_messages(engine: Engine, shard: int) -> dict[tuple[str, str], str]:

@@ -129,7 +129,7 @@ class BusShard:
 
     def group_view(self, name: str) -> queries.GroupView | None:
         """The state of a group."""
-        found = self.run(queries.get_groups(self.shard, name))[1]
+        found = self.run(queries.get_groups(self.shard, name))
         return found[0] if found else None
 
     def counters(self, name: str) -> dict[str, int]:

@@ -260,7 +260,7 @@ def get_groups(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.new_group("g", "t.*")
 
     def check(found: Any) -> None:
-        assert [view.name for view in found[1]] == ["g"]
+        assert [view.name for view in found] == ["g"]
 
     return queries.get_groups(0), check
 

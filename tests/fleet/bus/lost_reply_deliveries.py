@@ -70,6 +70,6 @@ def read_delivery_log(bus: BusShard) -> tuple[Call[Any], Check]:
     entry = delivered_once(bus)
 
     def check(reply: Any) -> None:
-        assert reply == ("", [(entry.entry_id, "published", "nt.x", "g", "")])
+        assert reply == [(entry.entry_id, "published", "nt.x", "g", "")]
 
     return search_delivery_log(0, entry.message().id), check

@@ -191,7 +191,7 @@ def test_all_groups_are_listed(bus: BusShard, client: Client) -> None:
     """Redis returns a small hash whole, however few fields a scan asks for."""
     names = sorted(bus.new_group(f"g{number}") for number in range(100))
 
-    assert 0 < len(bus.run(queries.get_groups(0))[1]) < 100
+    assert measure(client.engine, queries.get_groups(0)).calls > 1
     assert [view.name for view in client.bus.groups()] == names
 
 

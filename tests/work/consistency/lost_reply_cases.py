@@ -432,10 +432,10 @@ def list_external_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue()
     (held,) = shard.claim(1).claims
 
-    def check(page: Any) -> None:
-        assert list(page[1]) == [held.key.encode()]
+    def check(holders: Any) -> None:
+        assert list(holders) == [held.key.encode()]
 
-    return claim_calls.list_external_claims(0, 0), check
+    return claim_calls.list_external_claims(0), check
 
 
 @case

@@ -31,8 +31,8 @@ def release_worker_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     task_id = shard.enqueue()
     shard.claim_only()
 
-    def check(page: Any) -> None:
-        assert page == heartbeat.ReleasedPage(0, 0)
+    def check(released: Any) -> None:
+        assert released == 0
         assert (shard.task(task_id).crashes, shard.queue().ready, shard.queue().running) == (
             1,
             1,

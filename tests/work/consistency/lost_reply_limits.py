@@ -69,8 +69,7 @@ def release_waiting(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.claim(5)
     shard.run(calls.set_limit(0, model.make_limit("openai", concurrency=3)))
 
-    def check(rest: Any) -> None:
-        assert rest == []
+    def check(_: Any) -> None:
         assert len(shard.claim(5).claims) == 2
         assert get_limit(shard, "openai").waiting == 2
 

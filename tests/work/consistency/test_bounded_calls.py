@@ -34,12 +34,7 @@ def fill(shard: ShardClient, amount: int, **options: Any) -> None:
 
 def purge_pages(shard: ShardClient) -> list[int]:
     """Purges the default queue, and returns how many tasks each call has cancelled."""
-    pages: list[int] = []
-    rest: list[bytes] = []
-    while rest or not pages:
-        cancelled, rest = shard.run(purge_queue(0, "default", rest))
-        pages.append(cancelled)
-    return pages
+    return [cancelled for _, (cancelled,) in shard.pages(purge_queue(0, "default"))]
 
 
 def test_a_purge_without_scheduled_tasks_does_not_scan_those_of_others(shard: ShardClient) -> None:
@@ -108,10 +103,10 @@ def test_a_changed_limit_wakes_its_keys_over_several_calls(shard: ShardClient) -
     assert len(shard.claim(200).claims) == 40
     shard.run(limit_calls.delete_limit(0, "key"))
 
-    rest = shard.run(limit_calls.release_waiting(0, "key"))
+    pages = shard.pages(limit_calls.release_waiting(0, "key"))
+    next(pages)
     assert shard.execute("LLEN", shard.key("ready:default:2job")) <= 50
-    while rest:
-        rest = shard.run(limit_calls.release_waiting(0, "key", rest))
+    assert list(pages)
 
     assert len(shard.claim(200).claims) == 80
 
@@ -123,10 +118,9 @@ def test_the_claims_of_a_dead_worker_are_released_in_pages(shard: ShardClient) -
     worker = shard.task(shard.execute("ZRANGE", shard.key("lease"), 0, 0)[0][:22].decode()).worker
     name = (worker or "").partition("/")[0]
 
-    first = shard.run(release_worker_claims(0, name))
-    second = shard.run(release_worker_claims(0, name, cursor=first.cursor))
+    pages = shard.pages(release_worker_claims(0, name))
 
-    assert (first.count, second.count, second.cursor) == (50, 40, 0)
+    assert [released for _, (released,) in pages] == [50, 40]
 
 
 def test_conditions_share_the_budget_of_a_call(flows: FlowClient) -> None:

@@ -146,7 +146,7 @@ class BusAPI(APIBase):
         causal: CausalContext | None = None,
         **envelope: Any,
     ) -> list[PublishResult]:
-        """Publishes `(topic, body)` or `(topic, body, envelope)` items in order, 500 in a call.
+        """Publishes `(topic, body)` or `(topic, body, envelope)` items in order, 250 in a call.
 
         Arguments and errors are those of `publish`; `timeout` holds for each call. ChannelFull
         names the ids of messages that found no room. All others are published; with `causal`, none
@@ -280,10 +280,7 @@ class BusAPI(APIBase):
 
     def _read_delivery_log(self, shard: int, message_id: str) -> list[DeliveryLogLine]:
         """Reads all lines about a message, the newest first; none if the first one has expired."""
-        cursor, lines = "+", list[DeliveryLogLine]()
-        while cursor:
-            cursor, page = self._engine.run(search_delivery_log(shard, message_id, cursor))
-            lines += page
+        lines = self._engine.run(search_delivery_log(shard, message_id))
         return lines if lines and lines[-1].what == "published" else []
 
     def route(

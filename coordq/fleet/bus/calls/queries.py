@@ -118,16 +118,14 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
     )
 
 
-def get_groups(
-    shard: int, name: str = "", *, cursor: str = "0"
-) -> Call[tuple[str, list[GroupView]]]:
-    """List groups, with the cursor of the next page ("0" at the end); or only the group `name`."""
-    return Call("bus/get_groups", shard, (name, cursor), _read_groups)
+def get_groups(shard: int, name: str = "") -> Call[list[GroupView]]:
+    """List all groups, or only the group `name`."""
+    return Call("bus/get_groups", shard, (name, ""), _read_groups, paged=True)
 
 
-def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:
-    views = [_read_group_view(reply) for reply in reply[1]]
-    return reply[0].decode(errors="replace"), [view for view in views if view is not None]
+def _read_groups(reply: Any) -> list[GroupView]:
+    views = {view.name: view for view in map(_read_group_view, reply[1]) if view is not None}
+    return list(views.values())  # by name, because a scan may return a group twice
 
 
 def _read_group_view(reply: Any) -> GroupView | None:
@@ -219,16 +217,13 @@ class DeliveryLogLine(NamedTuple):
     reason: str
 
 
-def search_delivery_log(
-    shard: int, message_id: str, cursor: str = "+"
-) -> Call[tuple[str, list[DeliveryLogLine]]]:
-    """Find lines about a message, the newest first. Returns also a cursor, "" at the end."""
+def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLine]]:
+    """Find all lines about a message, the newest first."""
 
-    def read(reply: Any) -> tuple[str, list[DeliveryLogLine]]:
-        after, *lines = (text.decode(errors="replace") for text in reply)
-        return after, [DeliveryLogLine(*line.split(" ", 4)) for line in lines]
+    def read(reply: Any) -> list[DeliveryLogLine]:
+        return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in reply[1]]
 
-    return Call("bus/search_delivery_log", shard, (message_id, cursor), read)
+    return Call("bus/search_delivery_log", shard, (message_id, ""), read, paged=True)
 
 
 def get_open_deliveries(

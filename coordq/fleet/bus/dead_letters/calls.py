@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
-from coordq.engine.call import Call
+from coordq.engine.call import Call, sum_of_pages
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
@@ -109,8 +109,7 @@ def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> C
 
     The others, or their groups, do not exist any more. nonce: as in `publish`.
     """
-    args = (nonce, *entries, "")
-    return Call("bus/requeue_dead_letters", shard, args, lambda reply: sum(reply[1]), paged=True)
+    return Call("bus/requeue_dead_letters", shard, (nonce, *entries, ""), sum_of_pages, paged=True)
 
 
 def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:

@@ -94,19 +94,11 @@ class FleetAPI(APIBase):
                     f"To end it, use `coordq fleet workers stop {worker}`.",
                     worker=worker,
                 )
-        given_back = self._release_claims(worker)
-        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
-        self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
-        return given_back
-
-    def _release_claims(self, worker: str) -> int:
         given_back = 0
         for shard in range(self._shards):
-            cursor: int | None = 0
-            while cursor is not None:
-                released = self._engine.run(release_worker_claims(shard, worker, cursor=cursor))
-                given_back += released.count
-                cursor = released.cursor or None
+            given_back += self._engine.run(release_worker_claims(shard, worker))
+        detail = f"by {by}, who declared it dead; {pluralize(given_back, 'claim')} released"
+        self._engine.run(add_leader_events(0, None, [("worker-forgotten", worker, detail)]))
         return given_back
 
     def set_expected_size(self, size: int | None) -> None:

@@ -268,10 +268,7 @@ def external_holders(engine: Engine) -> list[str]:
     """Returns the agent of each claim that is held outside workers."""
     holders: dict[bytes, str] = {}
     for shard in range(engine.shards):
-        cursor = None
-        while cursor != 0:
-            cursor, page = engine.run(list_external_claims(shard, cursor or 0))
-            holders |= page
+        holders |= engine.run(list_external_claims(shard))
     return list(holders.values())
 
 

@@ -46,9 +46,7 @@ class LimitsAPI(APIBase):
 
     def _wake(self, name: str) -> None:
         for shard in range(self._shards):
-            rest = self._engine.run(calls.release_waiting(shard, name))
-            while rest:
-                rest = self._engine.run(calls.release_waiting(shard, name, rest))
+            self._engine.run(calls.release_waiting(shard, name))
 
     def get(self, name: str, /) -> LimitView:
         """Returns a limit, or one key of it, as it is now. Raises NotFound (limit-not-found)."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine import keys
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import SMALL_PAGE, Argument, Call, sum_of_pages
 from coordq.engine.schema import read_time
 from coordq.work.tasks.calls.claim import LEASE_MS
 
@@ -64,16 +64,6 @@ class ReclaimResult:
     """> 0: nothing is taken back for so long, because Redis was unreachable."""
     lease_expires_in_ms: int | None = None
     """Time until the next lease expires, or may be taken back; None: nothing is claimed."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReleasedPage:
-    """One page of the claims of a dead worker."""
-
-    cursor: int
-    """Where the next page begins; 0: there is none."""
-    count: int
-    """How many claims were released."""
 
 
 def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
@@ -172,7 +162,7 @@ def unregister_worker(shard: int, worker: str) -> Call[bool]:
 
 
 def reclaim_expired(
-    shard: int, *, limit: int = 40, epoch: int | None = None
+    shard: int, *, limit: int = SMALL_PAGE, epoch: int | None = None
 ) -> Call[ReclaimResult]:
     """Take back claims whose lease has expired.
 
@@ -183,20 +173,15 @@ def reclaim_expired(
 
 
 def release_worker_claims(
-    shard: int, worker: str, *, cursor: int = 0, reason: str = "crash", epoch: int | None = None
-) -> Call[ReleasedPage]:
-    """Release all claims of a dead worker, one page per call.
+    shard: int, worker: str, *, reason: str = "crash", epoch: int | None = None
+) -> Call[int]:
+    """Release all claims of a dead worker. The reply is how many.
 
-    cursor: 0 first, then the one of the last page. reason: as for `release`.
-    epoch: the leader's; None for others. Raises StaleEpoch when it is over.
+    reason: as for `release`. epoch: the leader's; None for others. Raises StaleEpoch when it is
+    over.
     """
-    args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, cursor, reason)
-    return Call(
-        "tasks/release_worker_claims",
-        shard,
-        args,
-        lambda reply: ReleasedPage(int(reply[0]), reply[1]),
-    )
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, reason, "")
+    return Call("tasks/release_worker_claims", shard, args, sum_of_pages, paged=True)
 
 
 def release(

@@ -14,12 +14,12 @@ class ScanCursor:
     """Where the scan of a shard continues."""
 
     ended_offset: int = 0
-    queues_position: bytes = b""
+    queues_cursor: bytes = b""
 
     @property
     def at_start(self) -> bool:
         """Whether the scan has come round: the next page would be the first."""
-        return not (self.ended_offset or self.queues_position)
+        return not (self.ended_offset or self.queues_cursor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def cleanup(
         dead_ms,
         events_ms,
         cursor.ended_offset,
-        cursor.queues_position,
+        cursor.queues_cursor,
         limit,
     )
     return Call("tasks/cleanup", shard, args, read)

@@ -107,9 +107,5 @@ class AsyncQueuesAPI(AsyncAPIBase):
         await self.get(name)
         total = 0
         for shard in range(self._shards):
-            cancelled, rest = await self._engine.run(calls.purge_queue(shard, name))
-            total += cancelled
-            while rest:
-                cancelled, rest = await self._engine.run(calls.purge_queue(shard, name, rest))
-                total += cancelled
+            total += await self._engine.run(calls.purge_queue(shard, name))
         return total

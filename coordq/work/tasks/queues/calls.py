@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import SMALL_PAGE, Call
+from coordq.engine.call import SMALL_PAGE, Call, sum_of_pages
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -188,12 +188,10 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
     return chosen
 
 
-def purge_queue(
-    shard: int, name: str, rest: Sequence[bytes] = (), *, limit: int = SMALL_PAGE
-) -> Call[tuple[int, list[bytes]]]:
-    """Cancel ready and scheduled tasks. The reply is how many, and the next `rest`, if any."""
-    check_name("queue", name)
-    return Call("tasks/purge_queue", shard, (name, limit, *rest), lambda got: (got[0], got[1:]))
+def purge_queue(shard: int, name: str, *, limit: int = SMALL_PAGE) -> Call[int]:
+    """Cancel ready and scheduled tasks, `limit` in each page. The reply is how many."""
+    args = (check_name("queue", name), limit, "")
+    return Call("tasks/purge_queue", shard, args, sum_of_pages, paged=True)
 
 
 def get_queues(

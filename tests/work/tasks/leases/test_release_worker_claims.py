@@ -12,14 +12,7 @@ from tests.work.shard_client import ShardClient, task_requests
 
 def release_all(shard: ShardClient, worker: str, *, reason: str = "crash") -> int:
     """Release all claims of a worker, page by page. Returns how many."""
-    amount, cursor = 0, 0
-    while True:
-        page = shard.engine.run(
-            release_worker_claims(shard.shard, worker, cursor=cursor, reason=reason)
-        )
-        amount, cursor = amount + page.count, page.cursor
-        if cursor == 0:
-            return amount
+    return shard.engine.run(release_worker_claims(shard.shard, worker, reason=reason))
 
 
 def test_all_claims_of_a_dead_worker_are_released(shard: ShardClient) -> None:

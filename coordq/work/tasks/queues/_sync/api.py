@@ -106,9 +106,5 @@ class QueuesAPI(APIBase):
         self.get(name)
         total = 0
         for shard in range(self._shards):
-            cancelled, rest = self._engine.run(calls.purge_queue(shard, name))
-            total += cancelled
-            while rest:
-                cancelled, rest = self._engine.run(calls.purge_queue(shard, name, rest))
-                total += cancelled
+            total += self._engine.run(calls.purge_queue(shard, name))
         return total
