@@ -210,10 +210,11 @@ local function add_edges(parent, texts, at_once)
     add_flag(task, 'm')
     redis.call('SET', KEYS[1] .. 't:' .. parent, format_record(task), 'KEEPTTL')
   end
-  if not over or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', parent) == 1 then return end
-  if string.find(task.flags, 'y', 1, true) then return end
+  if not over or string.find(task.flags, 'y', 1, true) then return end
   local last = last_of(task)
   if not string.find(ENDED, last.state, 1, true) then return end
+  -- the edges are in a list that is still being fired
+  if option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', last.id) == 1 then return end
   if #texts > work_left and task.state == 's' and option(task, 'f') and not option(task, 'a') then
     return table.insert(at_once.paged, { task, #texts })
   end

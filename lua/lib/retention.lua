@@ -57,7 +57,7 @@ end
 
 local function get_retention()
   if retention_module then return retention_module end
-  local retention, to_review = { pending = false, cancels_left = false }, {}
+  local retention, to_review = { pending = false }, {}
   retention_module = retention
 
   local function key(kind, id) return KEYS[1] .. kind .. id end
@@ -247,7 +247,6 @@ local function get_retention()
 
   local function continue_later(id, wake)
     redis.call('ZADD', KEYS[1] .. 'due', now, 's' .. id)
-    retention.cancels_left = retention.cancels_left or is_cancelling(id)
     persist(id)
     local task = wake and load_record(id)
     if task then add_markers(task.queue, '*', 1) end

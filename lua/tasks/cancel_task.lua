@@ -12,7 +12,7 @@ Returns  {"cancelled"}          it was not running, and has ended
          {"ended", state}       it had ended already: nothing was changed
          {"missing"}
          {"foreign"}            its record was not written by coordq
-         The first two end with "more" when descendants are left, which tasks/promote_due and every claim cancel.
+         The first two end with "more" when work may be left, which tasks/promote_due and every claim continue.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -32,5 +32,5 @@ if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } e
 if ARGV[3] ~= '' and ARGV[3] ~= task.state then return { 'missing' } end
 local answer = cancel_task(task, ARGV[2])
 flush_changes()
-if retention_module and retention_module.cancels_left then answer[#answer + 1] = 'more' end
+if work_left <= 0 then answer[#answer + 1] = 'more' end
 return answer

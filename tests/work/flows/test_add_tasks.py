@@ -224,3 +224,18 @@ def test_an_added_fallback_waits_for_the_failure(flows: FlowClient) -> None:
     flows.finish(flows.take()["first"], "failed")
     flows.end("spare")
     assert flows.states(first, spare) == ["failed", "succeeded"]
+
+
+def test_an_edge_that_is_added_while_a_fallback_releases_counts_once(flows: FlowClient) -> None:
+    """Otherwise a step would start before its other parent has ended."""
+    spare, slow = step("spare", is_fallback=True), step("slow")
+    first = replace(step("first"), fallback=spare.id)
+    submitted = flows.start(first, spare, slow, *(step(f"c{n}", first) for n in range(60)))
+    flows.finish(flows.take()["first"], "failed")
+    flows.end("spare")
+    join = step("join", first, slow)
+
+    flows.add_tasks(submitted, join)
+    flows.settle()
+
+    assert flows.state(join) == "waiting"

@@ -115,3 +115,38 @@ def test_invalid_dependencies_are_refused(client: Client) -> None:
     with pytest.raises(InvalidOption, match="all tasks of an enqueue_many"):
         client.tasks.enqueue_many([("job", None, {"depends_on": ["0" * 22]})])
     assert client.tasks.list() == []
+
+
+def test_a_dependent_is_added_while_others_are_being_released(client: Client) -> None:
+    """The call that ends a task releases only some of its dependents."""
+    first = client.tasks.enqueue("job")
+    client.tasks.enqueue_many([("next", None)] * 60, depends_on=first)
+    succeed(client, claim_task(client))
+    assert client.queues.get("default").waiting > 0
+
+    assert client.tasks.enqueue("last", depends_on=first).get().state == "ready"
+
+
+def test_a_task_that_was_retried_before_all_were_told_gets_new_dependents(client: Client) -> None:
+    """They wait for its next end."""
+    first = client.tasks.enqueue("job")
+    client.tasks.enqueue_many([("next", None)] * 60, depends_on=first)
+    fail(client, claim_task(client))
+    client.tasks.retry(first.id)
+    held = claim_task(client)
+    last = client.tasks.enqueue("last", depends_on=first)
+
+    succeed(client, held)
+
+    assert last.get().state == "ready"
+
+
+def test_a_cancel_reaches_all_dependents_without_a_worker(client: Client) -> None:
+    """They are more than one call cancels."""
+    flow = Flow("long")
+    flow.chain(*["job"] * 60)
+    handle = client.flows.run(flow)
+
+    client.tasks.cancel(handle.get().steps[0].id)
+
+    assert client.queues.get("default").waiting == 0
