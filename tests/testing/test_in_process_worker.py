@@ -193,3 +193,18 @@ def test_nothing_waits_for_the_worker_of_an_earlier_test(client: Client) -> None
             client.tasks.run("pay", {"amount": "many"}, wait_timeout=20)
         client.bus.publish("paid", "many")
         wait_until(client.bus.dead_letters.list, what="the dead letter of the message")
+
+
+@pytest.mark.integration
+def test_a_burst_goes_on_until_a_failure_has_reached_all_steps(client: Client) -> None:
+    """Meanwhile no task is ready."""
+    flow = coordq.Flow("long")
+    last = flow.task("divide", {"n": 0}, queue="sums", max_attempts=1)
+    for n in range(1000):
+        last = flow.task("never", key=f"s{n}", after=last)
+    flow.task("divide", {"n": 1}, key="clean", queue="sums", after=last, on="always")
+    handle = client.flows.run(flow)
+
+    run_burst(client, agent, concurrency=1)
+
+    assert handle.get().steps[-1].state == "succeeded"

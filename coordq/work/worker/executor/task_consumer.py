@@ -387,10 +387,10 @@ class TaskConsumer:
         claims = self._start_claimed(claimed) + len(claimed.permit_requests)
         if claimed.permit_requests:
             await self._claim_with_permits(connection, request.claimant.rpartition(":")[2], claimed)
-        has_more = await self._has_more_to_try(request, claimed)
+        has_more = await self._has_more_to_try(request, claimed) or claimed.more
         if has_more and self._slots.free > 0:
             self._request_claim()
-        return claims + has_more
+        return claims + (has_more or claimed.next_due_ms == 0)
 
     def _end_turn(self) -> bool:
         """Whether the next free slots go to other shards, which a busy one would starve."""
