@@ -223,3 +223,22 @@ def test_an_added_task_without_parents_is_retried(flows: FlowClient) -> None:
 
     flows.end("grown")
     assert flows.outcome(submitted) == "succeeded"
+
+
+def test_what_a_cancel_has_left_to_do_does_not_fail_the_retry(flows: FlowClient) -> None:
+    """A claim between two pages of the retry finds edges of the cancel that were not fired yet."""
+    root = step("root")
+    handlers = [step(f"c{n}", after(root, "failure")) for n in range(60)]
+    submitted = flows.start(step("other"), root, *handlers)
+    flows.cancel(submitted)
+    call = calls.retry(submitted.id, retry_id=submitted.id, limit=1)
+    flows.run(call)
+    flows.shard.promote()
+    while flows.run(call).more:
+        pass
+
+    while claims := flows.take():
+        for claim in claims.values():
+            flows.finish(claim)
+
+    assert flows.outcome(submitted) == "succeeded"
