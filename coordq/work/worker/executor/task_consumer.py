@@ -375,7 +375,9 @@ class TaskConsumer:
 
     def _is_idle_after(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
         """Whether a claim would probably find nothing. If it is wrong, a wake-up follows."""
-        if not self._blocked or len(batch) != 1 or batch[0][1].kind != "succeeded":
+        if not self._blocked or self._slots.free <= 0:  # without room, a due task was not claimed
+            return False
+        if len(batch) != 1 or batch[0][1].kind != "succeeded":
             return False
         spec = batch[0][0].claim.spec
         return not (spec.flow or spec.parent or spec.limits or spec.unique)
