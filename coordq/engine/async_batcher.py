@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.batch_calls import BatchCalls
-from coordq.engine.call import PAGE_BYTES
+from coordq.engine.call import PAGE, PAGE_BYTES
 
 T = TypeVar("T")
 R = TypeVar("R")
-BATCH_MAX: Final = 500
 
 
 class AsyncBatcher(Generic[T, R]):
@@ -46,7 +45,7 @@ class AsyncBatcher(Generic[T, R]):
         while pending:
             batch: list[tuple[T, asyncio.Future[R]]] = []
             size = weight = 0
-            while pending and weight < BATCH_MAX and size < PAGE_BYTES:
+            while pending and weight < PAGE and size < PAGE_BYTES:
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)

@@ -6,7 +6,7 @@ alone or many at once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, Final, Generic, TypeVar
@@ -21,7 +21,7 @@ BLOCK_S: Final = 2.0
 PAGE: Final = 500
 """How many items one call handles, unless it has a limit of its own."""
 SMALL_PAGE: Final = 40
-"""How many tasks one call changes, such as by cancelling them: that takes Redis up to 3 ms."""
+"""How many tasks one call changes, for example by cancelling them."""
 PAGE_BYTES: Final = 256 * 1024
 """A call that carries several values ends with the one that reaches this size."""
 
@@ -72,22 +72,19 @@ def sum_of_pages(reply: list[Any]) -> int:
     return int(sum(reply[1]))
 
 
-def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
-    """Yields `items`, `size` at a time."""
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
-
-
-def pages(
-    items: Iterable[T], size_of: Callable[[T], int], most: int = PAGE, size_max: int = PAGE_BYTES
+def chunks(
+    items: Iterable[T],
+    most: int = PAGE,
+    size_of: Callable[[T], int] | None = None,
+    bytes_max: int = PAGE_BYTES,
 ) -> Iterator[list[T]]:
-    """Yields `items` in lists that end after `most` of them, or at `size_max` bytes."""
-    page, size = [], 0
+    """Yields `items` in lists of `most`. With `size_of`, a list also ends at `bytes_max`."""
+    chunk, size = [], 0
     for item in items:
-        page.append(item)
-        size += size_of(item)
-        if len(page) == most or size >= size_max:
-            yield page
-            page, size = [], 0
-    if page:
-        yield page
+        chunk.append(item)
+        size += size_of(item) if size_of else 0
+        if len(chunk) == most or size >= bytes_max:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

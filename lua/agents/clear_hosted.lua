@@ -14,7 +14,7 @@ Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they st
 --- @include lib/agents
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local left = {}
+local left = {} -- removed pairs are gone, so the cursor only has to be other than ""
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARGV[1], 100)) do
   if budget <= 0 then return { ARGV[2] .. '+', left } end
   if remove_host(ARGV[1], name) then left[#left + 1] = name end

@@ -64,6 +64,7 @@ local function check_offline(name, since)
   end
 end
 
+-- the phases: w workers, e external agents, o offline agents
 local phase, from = string.match(ARGV[3] == '' and 'w-' or ARGV[3], '^(%l)(.*)$')
 if phase == 'w' then from = check_workers(from) end
 if phase == 'e' or from == '' then phase, from = 'e', scan_each('HSCAN', KEYS[1] .. 'external-agents', from, check_external, 50) end

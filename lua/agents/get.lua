@@ -32,6 +32,7 @@ if cursor == '' then
     records[2 * i - 1], records[2 * i] = name, redis.call('HGET', KEYS[1] .. 'agents', name)
   end
   local live = ARGV[2] == '1'
+  -- one word for each key below: 0 begins its scan, and - leaves it out
   cursor = (all and '0 0' or '- 0') .. ((live or all or since < revision) and ' 0 0' or ' - -') .. (live and ' 0 0' or ' - -')
 end
 local next_cursor, pages = scan_together(cursor,

@@ -6,8 +6,8 @@ it fires edges (lib/edge_rules), releases children, ends those that shall not ru
 works in rounds and never recursively. When lib/follow_up_budget is used up, the due member e<id> continues at once,
 and HASH edge-progress stores how far it had come: "<edges done> <status>". The status is a capital for a failure: its
 flow does not end before it is known whether that was handled, and counts it in the field undecided.
-Every script that ends tasks calls
-`flush_changes()` last, or `propagate_completions()` before it claims tasks.
+
+Every script that ends tasks calls `flush_changes()` last, or `propagate_completions()` before it claims tasks.
 
 Flags of a record: m LIST children:<id> holds edges; n HASH pending-parents:<id> counts its own; z its end was
 propagated, and is not again; y a retry of its flow will propagate it; u it was cancelled because a parent had failed;

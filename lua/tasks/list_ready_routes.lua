@@ -9,7 +9,7 @@ ARGV[3...]         queues, at most 100
 
 Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
          list      for each queue its first ready lists, the most urgent first, as tasks/claim reads them
-         expired   1: a lease has expired, call tasks/reclaim_expired for 100 | 0
+         expired   1: a lease has expired, call tasks/reclaim_expired for at most 100 | 0
          due       1: something is due, call tasks/promote_due | 0
          outbox    1: there are entries for other shards | 0
          preference  1: better agents are preferred, so say when you are idle, see lib/claim_preference | 0

@@ -12,7 +12,7 @@ Returns  {record, ...}  per id: the record when the task has ended, "" when it h
 ]]
 --- @include lib/record
 --- @include lib/outcome
-local MAILBOXES_MAX, budget = 16, 256 * 1024
+local MAILBOXES_MAX, bytes_left = 16, 256 * 1024
 local mailbox = ARGV[1]
 local reply = {}
 for i = 2, #ARGV do
@@ -34,7 +34,7 @@ for i = 2, #ARGV do
       redis.call('SET', key, format_record(task))
     end
   end
-  budget = budget - #(text or '')
-  if budget <= 0 then break end
+  bytes_left = bytes_left - #(text or '')
+  if bytes_left <= 0 then break end
 end
 return reply

@@ -198,7 +198,8 @@ class ShardClient:
         """Runs a paged call one page at a time, and yields each reply as Redis has sent it."""
         cursor: bytes | None = None
         while cursor != b"":
-            reply = self.run(Call(call.script, call.shard, (*call.args[:-1], cursor or b""), list))
+            args = (*call.args[:-1], cursor or b"")
+            reply: list[Any] = self.run(Call(call.script, call.shard, args, lambda raw: raw))
             yield reply
             cursor = reply[0]
 

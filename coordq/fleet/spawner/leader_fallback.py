@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from coordq.base import clock
+from coordq.engine.call import SMALL_PAGE
 from coordq.fleet.supervisor.calls import get_leader
 from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
-from coordq.fleet.supervisor.services.due_tasks import LIMIT, Promoter
+from coordq.fleet.supervisor.services.due_tasks import Promoter
 from coordq.fleet.supervisor.services.scheduler import Scheduler
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 
@@ -43,8 +44,8 @@ class LeaderFallback(ShardService):
             return CHECK_S
         due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:
-            reclaimed = await term.run(reclaim_expired(shard, limit=LIMIT))
-            due_in_s = 0.0 if reclaimed.count == LIMIT else due_in_s
+            reclaimed = await term.run(reclaim_expired(shard))
+            due_in_s = 0.0 if reclaimed.count == SMALL_PAGE else due_in_s
         pause_s = await self._scheduler.run_on_shard(term, shard)
         return pause_s if due_in_s else 0.0
 

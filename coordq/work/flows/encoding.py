@@ -12,14 +12,14 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordq.base.ids import child_id
-from coordq.engine.call import Argument, pages
+from coordq.engine.call import Argument, chunks
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
 PAGE_STEPS_MAX: Final = 100
 """Steps in one call."""
 PAGE_BYTES_MAX: Final = 128 * 1024
-"""A page ends when its arguments and edges take more than this."""
+"""A page ends when its arguments and edges reach this size."""
 EDGE_BYTES: Final = 100
 """Estimated size of an edge."""
 SPEC_EDGES_MAX: Final = 8
@@ -138,7 +138,7 @@ class FlowEncoder:
 
     def __iter__(self) -> Iterator[tuple[Argument, ...]]:
         """The arguments of each call of flows/stage_page, without the first four."""
-        return map(self._page, pages(self.plan.steps, _size_of, PAGE_STEPS_MAX, PAGE_BYTES_MAX))
+        return map(self._page, chunks(self.plan.steps, PAGE_STEPS_MAX, _size_of, PAGE_BYTES_MAX))
 
     def _page(self, steps: Sequence[PlannedStep]) -> tuple[Argument, ...]:
         joins = [join for step in steps for join in self._joins.get(step.id, ())]

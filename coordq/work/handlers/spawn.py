@@ -65,7 +65,7 @@ def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[st
 
 
 def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
-    """Keep up to 500 tasks while the claim's task can run again. False: the claim is lost."""
+    """Keep some tasks while the claim's task can run again. False: the claim is lost."""
     return Call("tasks/retain_awaited_tasks", shard_of(claim_key), (claim_key, *ids), bool)
 
 

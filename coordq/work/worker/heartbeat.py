@@ -30,6 +30,7 @@ from coordq.base.background_tasks import wait_for_event
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.call import SMALL_PAGE
 from coordq.errors import CoordqError, SchemaMismatch
 from coordq.work.process.redis_outages import OutageLog, last_call
 from coordq.work.tasks.calls.heartbeat import (
@@ -48,7 +49,6 @@ from coordq.work.worker.shared_claim_table import ClaimRecord
 
 CHUNK: Final = 500
 """Claims in one call."""
-RECLAIM_LIMIT: Final = 40
 RECLAIMS_MAX: Final = 125
 RETRY_S: Final = 0.3
 COUNTERS: Final = frozenset(
@@ -270,11 +270,11 @@ class Heartbeat:
 
     async def _reclaim_expired(self, connection: DedicatedConnection, shard: int) -> None:
         for _ in range(RECLAIMS_MAX):
-            reclaimed = await connection.run(reclaim_expired(shard, limit=RECLAIM_LIMIT))
+            reclaimed = await connection.run(reclaim_expired(shard))
             if reclaimed.count:
                 _log.warning("took back %d claims whose lease had expired", reclaimed.count)
             self._schedules[shard].expiry_s = _expiry(reclaimed.lease_expires_in_ms)
-            if reclaimed.count < RECLAIM_LIMIT:
+            if reclaimed.count < SMALL_PAGE:
                 return
 
     async def leave(self) -> None:

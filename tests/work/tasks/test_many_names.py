@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 from coordq import Client
@@ -25,7 +24,7 @@ def sheds_at_most(shard: ShardClient, amount: int) -> Iterator[None]:
 
 def has_more_pages(shard: ShardClient, call: Call[Any]) -> bool:
     """Make only the first call of an operation."""
-    return bool(shard.run(replace(call, paged=False, read=list))[0])
+    return bool(next(shard.pages(call))[0])
 
 
 def fill_names(shard: ShardClient, amount: int) -> None:

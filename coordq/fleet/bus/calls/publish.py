@@ -39,7 +39,7 @@ class PublishReply(NamedTuple):
 def publish(
     shard: int, messages: Sequence[OutgoingMessage], *, mode: str = "wait", nonce: str
 ) -> Call[list[PublishReply]]:
-    """Publish up to 500 messages of one shard, in order.
+    """Publish messages of one shard, in order.
 
     mode: for full channels. "wait" and "reject" store the first messages that fit; "wait" also
     subscribes to a notification when there is room. "shed" drops unread low-priority messages.

@@ -222,7 +222,7 @@ def extend_visibility(
 
 
 def start_deliveries(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[list[int]]:
-    """Count up to 500 prefetched messages as delivered. Returns 1 for each that is still held."""
+    """Count a page of prefetched messages as delivered. Returns 1 for each that is still held."""
     args: list[Argument] = [consumer]
     for each in held:
         args += (each.group, each.place, each.entry_id, each.attempt)

@@ -8,6 +8,7 @@ import random
 from contextlib import suppress
 from typing import ClassVar, Final
 
+from coordq.engine.call import SMALL_PAGE
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
@@ -15,8 +16,6 @@ from coordq.work.tasks.calls.maintenance import promote_due
 
 IDLE_S: Final = 1.0
 """It checks at least so often, for tasks that were scheduled after the last check."""
-
-LIMIT: Final = 40
 _log = logging.getLogger("coordq.supervisor")
 
 
@@ -43,7 +42,7 @@ class Reclaimer(ShardService):
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Take back what has expired, and see when the next lease does."""
-        reclaimed = await term.run(reclaim_expired(shard, limit=LIMIT, epoch=term.epoch))
+        reclaimed = await term.run(reclaim_expired(shard, epoch=term.epoch))
         if reclaimed.count:
             self.counts["recovered"] += reclaimed.count
             _log.warning("took back %d claims whose lease had expired", reclaimed.count)
@@ -51,7 +50,7 @@ class Reclaimer(ShardService):
             self.counts["held_back"] += 1
         if reclaimed.lease_expires_in_ms is None:
             return IDLE_S
-        if reclaimed.count == LIMIT:
+        if reclaimed.count == SMALL_PAGE:
             return 0.0
         return min(
             IDLE_S, max(0, reclaimed.lease_expires_in_ms) / 1000 + random.uniform(0.005, 0.05)

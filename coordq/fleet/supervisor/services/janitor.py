@@ -12,7 +12,6 @@ from coordq.work.flows.status.calls import cleanup as cleanup_flows
 from coordq.work.tasks.calls.maintenance import ScanCursor, cleanup, remove_unused_queues
 from coordq.work.tasks.queues.stats import queue_names, read_workers
 
-LIMIT: Final = SMALL_PAGE
 PAGE_PAUSE_S: Final = 0.02
 """Pause between two pages, so that Redis can serve others."""
 WALK_EVERY_S: Final = 60.0
@@ -58,7 +57,7 @@ class Janitor(ShardService):
 
     async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
         """Delete a page of an expired flow."""
-        done = await term.run(cleanup_flows(shard, limit=LIMIT, epoch=term.epoch))
+        done = await term.run(cleanup_flows(shard, epoch=term.epoch))
         self.counts["flows"] += done.flows
         self.counts["flow_tasks"] += done.tasks
         if done.due_in_ms is None:
@@ -72,7 +71,6 @@ class Janitor(ShardService):
             self._cursors.get(shard, ScanCursor()),
             dead_ms=self._dead_ms,
             events_ms=self._events_ms,
-            limit=LIMIT,
             epoch=term.epoch,
         )
         done = await term.run(call)
@@ -80,5 +78,5 @@ class Janitor(ShardService):
         for what in ("dead_letters", "events", "ended", "ready_lists"):
             if amount := getattr(done, what):
                 self.counts[what] += amount
-        ended = done.place.at_start and done.dead_letters < LIMIT
+        ended = done.place.at_start and done.dead_letters < SMALL_PAGE
         return WALK_EVERY_S if ended else PAGE_PAUSE_S

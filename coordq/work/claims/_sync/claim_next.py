@@ -83,11 +83,10 @@ IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
 ACTIVE_MS: Final = 60_000
 """For so long after it has asked for a task, a claimant counts as active."""
-RECLAIM_MAX: Final = 40
-"""As many expired leases as tasks/list_ready_routes looks at."""
 FULL_DELAY_MS: Final = 1000
 """A task that found no room, or no blob store that works, is tried again after so long."""
 DUE_PAGES_MAX: Final = 20
+"""How many calls may promote due tasks before one claim."""
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 4000
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
@@ -143,7 +142,7 @@ def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, 
         _report_idle(engine, shard, claimant)
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
-            engine.run(reclaim_expired(shard, limit=RECLAIM_MAX))
+            engine.run(reclaim_expired(shard))
         pages_left = DUE_PAGES_MAX if ready.has_due else 0
         while pages_left and (engine.run(promote_due(shard))).due_in_ms == 0:
             pages_left -= 1

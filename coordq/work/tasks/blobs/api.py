@@ -20,7 +20,7 @@ from coordq.base.json_fields import read_json
 from coordq.engine import keys
 from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call, pages
+from coordq.engine.call import Call, chunks
 from coordq.errors import BlobStoreUnavailable, CoordqError, PayloadTooLarge, too_large
 from coordq.work.tasks.blobs.model import (
     INLINE_MAX,
@@ -156,7 +156,7 @@ async def with_outcomes(
     """Puts the outcomes that are stored outside records of one shard into these, by id."""
     marks = ((one, _OUTCOME_SIZE.search(record or b"")) for one, record in records.items())
     sizes = {one: int(mark[1]) for one, mark in marks if mark}
-    for ids in pages(sizes, sizes.__getitem__):
+    for ids in chunks(sizes, size_of=sizes.__getitem__):
         texts = await _read_outcomes(engine, ids)
         for one, record, outcome in zip(ids, texts[::2], texts[1::2], strict=True):
             mark = _OUTCOME_SIZE.search(record or b"")

@@ -122,7 +122,7 @@ def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[
     """Return the tasks that have ended, and None for each of the others.
 
     mailbox: receives the others when they end; see `read_completion`.
-    ids: up to 500 of one shard. The reply has as many of them as fit, at least one, and raises
+    ids: up to 200 of one shard. The reply has as many of them as fit, at least one, and raises
         TaskNotFound.
     """
 
@@ -149,4 +149,4 @@ def by_shard(ids: Sequence[str], size: int = 200) -> list[list[str]]:
     groups: dict[int, list[str]] = {}
     for task_id in ids:
         groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)
-    return [list(chunk) for group in groups.values() for chunk in chunks(group, size)]
+    return [chunk for group in groups.values() for chunk in chunks(group, size)]

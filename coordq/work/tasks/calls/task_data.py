@@ -30,12 +30,12 @@ def start_suspect(claim_key: str) -> Call[bool]:
 
 
 def get_checkpoints(
-    shard: int, ids: Sequence[str], at: bytes = b"0"
+    shard: int, ids: Sequence[str], cursor: bytes = b"0"
 ) -> Call[list[dict[str, bytes]]]:
     """Read what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
 
     Only needed for tasks whose claim says so (`Claim.saved`). Tasks that did not fit have `wait`,
-    `until` and `cursor`: ask for them again, with the cursor of the first as `at`.
+    `until` and `cursor`: ask for them again, with the cursor of the first.
     """
 
     def read(reply: Any) -> list[dict[str, bytes]]:
@@ -44,7 +44,7 @@ def get_checkpoints(
             for flat in reply
         ]
 
-    return Call("tasks/get_checkpoints", shard, (at, *ids), read)
+    return Call("tasks/get_checkpoints", shard, (cursor, *ids), read)
 
 
 def clip(line: str) -> str:

@@ -16,7 +16,7 @@ RETRYABLE: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED, TaskState.S
 def requeue_tasks(
     ids: Sequence[str], *, states: frozenset[TaskState] = RETRYABLE
 ) -> Call[list[tuple[str, str]]]:
-    """Make up to 500 tasks of one shard ready again, with no attempts and crashes counted.
+    """Make a page of tasks of one shard ready again, with no attempts and crashes counted.
 
     The reply gives "ok", "missing" or "foreign" for each id, or the state from which it is not
     allowed. Each answer comes with the flow that does not go on at once, or "".
@@ -33,7 +33,7 @@ def requeue_tasks(
 
 
 def delete_tasks(ids: Sequence[str]) -> Call[tuple[int, dict[str, str]]]:
-    """Delete up to 500 ended tasks of one shard.
+    """Delete a page of ended tasks of one shard.
 
     The reply is how many were deleted, and for each id that is kept what needs it, in words.
     """

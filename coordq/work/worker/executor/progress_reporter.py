@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import pages
+from coordq.engine.call import chunks
 from coordq.errors import CoordqError
 from coordq.work.tasks.calls.task_data import LINES_MAX, append_output
 from coordq.work.tasks.progress import Progress
@@ -96,7 +96,7 @@ class ProgressReporter:
             return
         progress = output.progress
         try:
-            for chunk in list(pages(output.lines, lambda line: 4 * len(line), LINES_MAX)) or [[]]:
+            for chunk in list(chunks(output.lines, LINES_MAX, lambda line: 4 * len(line))) or [[]]:
                 await self._engine.run(append_output(member, progress=progress, lines=chunk))
                 progress = None
         except CoordqError as error:

@@ -30,7 +30,7 @@ class QueueWindow:
         self._root, self._filter, self._lock = root, claim_filter, asyncio.Lock()
         self._positions: dict[bytes, bytes] = {}
         self._served, self._routes, self._sweep_at = "", set[str](), 0.0
-        self._candidates: dict[str, object] = {}  # each mention replaces the value
+        self._candidates: dict[str, object] = {}  # each event stores a new marker object
         self._sent: dict[str, dict[str, object]] = {}  # by claimant
         self._tried: dict[str, str] = {}  # the routes of the last claim, by queue
 
@@ -53,8 +53,11 @@ class QueueWindow:
         served = join_routes(routes) if is_long else request.served
         return replace(request, queues=" ".join(names), served=served)
 
-    def note(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
-        """Drop the queues that a claim has emptied. Returns whether to claim again at once."""
+    def record_claim(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
+        """Drop the queues that a claim has emptied, unless an event has named them meanwhile.
+
+        Returns whether to claim again at once.
+        """
         is_empty = not (claimed.more or claimed.is_held_back)
         if len(self._routes) > ROUTES_MAX:  # other routes of the queue may have moved up
             is_empty &= not claimed.claims and self._tried.get(request.queues) == request.served
@@ -79,7 +82,7 @@ class QueueWindow:
         create = ("XADD", wakeups, "MAXLEN", "~", 1000, "*", "e", "")  # scripts do not create it
         await connection.attempt(create, ("EXPIRE", wakeups, 4 * SWEEP_S))
         start = b"%d" % (read_time(await connection.execute("TIME")) - 1)
-        for names in chunks(list(self._filter.weights)):
+        for names in chunks(self._filter.weights):
             checks = (("EXISTS", keys.ready_index(self._root, name)) for name in names)
             found = await connection.attempt(*checks) or [1] * len(names)
             self._candidates |= {name: object() for at, name in enumerate(names) if found[at]}
@@ -87,14 +90,8 @@ class QueueWindow:
 
     async def _read(self, connection: DedicatedConnection, block_s: float = 0) -> None:
         block = (b"BLOCK", b"%d" % (block_s * 1000 + 1)) if block_s else ()
-        words = (
-            b"COUNT",
-            b"%d" % PAGE,
-            *block,
-            b"STREAMS",
-            *self._positions,
-            *self._positions.values(),
-        )
+        streams = (b"STREAMS", *self._positions, *self._positions.values())
+        words = (b"COUNT", b"%d" % PAGE, *block, *streams)
         for key, entries in await connection.execute("XREAD", *words, timeout_s=block_s) or ():
             self._positions[key] = entries[-1][0]
             names = (found[1].decode() for _, one in entries if (found := _QUEUE.match(one[1])))

@@ -26,7 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import PAGE_BYTES, pages
+from coordq.engine.call import PAGE_BYTES, chunks
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
@@ -83,6 +83,12 @@ class TaskConsumerContext:
     """The shards whose claim loops wait for a free slot."""
     next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held by the one of them that has waited longest."""
+
+
+def _is_simple_success(ended: tuple[ActiveClaim, TaskOutcome]) -> bool:
+    """Whether a task has succeeded, and no flow, parent, limit or unique key waits for that."""
+    spec, has_succeeded = ended[0].claim.spec, ended[1].kind == "succeeded"
+    return has_succeeded and not (spec.flow or spec.parent or spec.limits or spec.unique)
 
 
 class TaskConsumer:
@@ -216,7 +222,7 @@ class TaskConsumer:
     async def _has_more_to_try(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
         """Whether there are new routes, or queues with tasks, that the request did not name."""
         if claimed.routes_version == self._claim_filter.routes_version:
-            return self._claim_filter.is_wide and self._window.note(request, claimed)
+            return self._claim_filter.is_wide and self._window.record_claim(request, claimed)
         members = await scan_set(self._context.engine, self.shard, keys.routes(self._root))
         routes = (member.partition(" ")[2] for member in members)
         self._claim_filter.update_routes(routes, version=claimed.routes_version)
@@ -326,17 +332,9 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
-        if most > OUTCOMES_MAX // 3 and any(
-            outcome.kind != "succeeded"
-            or (spec := active.claim.spec).flow
-            or spec.limits
-            or spec.parent
-            for active, outcome in self._outcomes[:most]
-        ):
+        if most > OUTCOMES_MAX // 3 and not all(map(_is_simple_success, self._outcomes[:most])):
             most = OUTCOMES_MAX // 3
-        batch = next(
-            pages(self._outcomes, lambda one: one[0].claim.size + len(one[1].body), most), []
-        )
+        batch = next(chunks(self._outcomes, most, lambda o: o[0].claim.size + len(o[1].body)), [])
         del self._outcomes[: len(batch)]
         self._woken = False
         if self._outcomes:
@@ -349,7 +347,8 @@ class TaskConsumer:
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
-        is_idle = self._is_idle_after(batch)
+        # A claim would probably find nothing. If it would, a wake-up follows.
+        is_idle = self._blocked and len(batch) == 1 and _is_simple_success(batch[0])
         is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
         skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
         want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
@@ -372,13 +371,6 @@ class TaskConsumer:
                 answer.set_result(claims)
         if (is_sharded or is_full) and not want and not is_idle:
             await self._wake_claim_loop(connection)
-
-    def _is_idle_after(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
-        """Whether a claim would probably find nothing. If it is wrong, a wake-up follows."""
-        if not self._blocked or len(batch) != 1 or batch[0][1].kind != "succeeded":
-            return False
-        spec = batch[0][0].claim.spec
-        return not (spec.flow or spec.parent or spec.limits or spec.unique)
 
     async def _follow_up(
         self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult

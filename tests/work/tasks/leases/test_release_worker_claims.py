@@ -11,7 +11,7 @@ from tests.work.shard_client import ShardClient, task_requests
 
 
 def release_all(shard: ShardClient, worker: str, *, reason: str = "crash") -> int:
-    """Release all claims of a worker, page by page. Returns how many."""
+    """Release all claims of a worker. Returns how many."""
     return shard.engine.run(release_worker_claims(shard.shard, worker, reason=reason))
 
 

@@ -89,7 +89,7 @@ class LineParser:
 def enqueue_file(
     cli: GlobalOptions, path: str, *, name: str | None, options: dict[str, Any], skip_invalid: bool
 ) -> None:
-    """Enqueue every line of a file, 500 in one call.
+    """Enqueue every line of a file, 500 at a time.
 
     Raises InvalidInput, before enqueueing anything, when a line is invalid and `skip_invalid` is
     not set. Prints how many lines were enqueued before it raises an error of the client.

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs, scan_set
-from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.call import PAGE, SMALL_PAGE, Call, chunks
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.audit import calls
 from coordq.work.tasks.audit.calls import (
@@ -36,7 +36,6 @@ from coordq.work.tasks.audit.calls import (
 )
 
 T = TypeVar("T")
-PAGE: Final = 500
 READY_MAX: Final = 100_000
 """Ready tasks kept in memory until the ready lists are read: about 12 MB."""
 LIST_PAGE: Final = 1000

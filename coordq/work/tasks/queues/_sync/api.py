@@ -22,7 +22,10 @@ NAMED_MAX: Final = 20
 
 
 class QueuesAPI(APIBase):
-    """The queues of a namespace. One exists from its first task or setting, until unused."""
+    """The queues of a namespace. The first task or setting creates a queue.
+
+    The supervisor removes one that has been empty and unused for a day.
+    """
 
     def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""

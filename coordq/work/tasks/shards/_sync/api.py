@@ -60,8 +60,8 @@ def enqueue_one(
                 too_large = 0 < full.max_bytes < size_of(request)
                 if too_large or not shed_for(engine, request):
                     mode = "shed-now"
-                elif full.tasks > full.max_backlog > 0 == full.max_bytes:
-                    mode = "force"  # above its bound a queue only has to stay as large as it is
+                elif not full.max_bytes and 0 < full.max_backlog < full.tasks:
+                    mode = "force"  # it was above its bound before, and one task was shed for this
             elif template.on_full == "reject" or monotonic() >= deadline:
                 raise full_error(full, template.spec.queue)
             else:
