@@ -15,6 +15,7 @@ from coordq.fleet.bus.calls.publish import publish
 from coordq.fleet.bus.calls.receive import ReceivedEntry, ack_and_receive, settle_all
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters, requeue_dead_letters
 from coordq.fleet.bus.model import encode_message
+from coordq.fleet.bus.sessions.calls import get_session
 from coordq.work.handlers.topics import matches
 from tests.fleet.bus.bus_shard import BusShard, nonce
 from tests.fleet.page_costs import measure
@@ -213,4 +214,5 @@ def test_a_long_transcript_is_read_in_pages(client: Client) -> None:
     for number in range(3):
         session.say([number, LARGE])
 
+    assert measure(client.engine, get_session(session.id, limit=3)).calls == 3
     assert [turn.body[0] for turn in session.transcript()] == [0, 1, 2]

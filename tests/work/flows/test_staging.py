@@ -12,6 +12,7 @@ from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.work.flows import calls
+from coordq.work.flows.encoding import PAGE_STEPS_MAX
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.flows.status.calls import cleanup, get_graph_page
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -20,7 +21,7 @@ from tests.work.flows.flow_client import FlowClient, after, step
 from tests.work.flows.test_concurrency import end_and_claim, run, run_together
 from tests.work.shard_client import ShardClient
 
-MANY = 1001
+MANY = 2 * PAGE_STEPS_MAX + 1
 Link = tuple[PlannedStep, Edge]
 
 
@@ -90,7 +91,7 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     flows.finish(held["root"])
     assert sorted(run_ready(flows)) == ["behind", "join"]
     assert flows.outcome(submitted) == "succeeded"
-    graph = [get_graph_page(submitted.id, at) for at in range(20)]
+    graph = [get_graph_page(submitted.id, at) for at in range(8)]
     assert len({each.key for page in graph for each in flows.run(page).steps}) == 4 + MANY + 2
 
 

@@ -110,7 +110,7 @@ def test_ended_tasks_are_reported_a_few_at_a_time(shard: ShardClient) -> None:
 def test_checkpoints_that_do_not_fit_still_say_what_they_wait_for(shard: ShardClient) -> None:
     """`why` and the detector of stuck flows make one call."""
     ids = [suspended_task(shard, wait("approval")).id for _ in range(2)]
-    fields = [part for number in range(60) for part in (f"w:{number}", "1" * 30_000)]
+    fields = [part for number in range(400) for part in (f"w:{number}", "1" * 3000)]
     shard.execute("HSET", shard.key(f"checkpoint:{ids[0]}"), *fields)
 
     found = shard.run(get_checkpoints(0, ids))
