@@ -30,6 +30,11 @@ _OTHERS: Final = {
     "admin": "scan eval script|load",
 }
 _RQ: Final = "multi exec discard watch unwatch blmove publish subscribe unsubscribe"
+_CAUSES: Final = {  # of denials for which more rights are usually the wrong remedy
+    "keys": "Check the namespace (?ns= or COORDQ_NAMESPACE); RQ's keys need a user with --rq.",
+    "eval": "Let an admin load the scripts with `coordq doctor` of this version.",
+    "engine/hello": "The namespace is empty: a reader can connect once a writer has used it.",
+}
 
 
 @cache
@@ -83,12 +88,15 @@ def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
         named = [*script_commands(f"{READS} {WRITES}", line)]
     lacks = " or ".join(f"+{name}" for name in named) or "a write (see ACL LOG)"
     roles = tuple(role for role in ROLES if set(named or ["set"]) <= set(commands(role)))
+    cause = _CAUSES.get("eval" if named == ["eval"] else what, "")
     if re.search(r"access .*\bkey", text):
-        lacks, roles = f"a key: coordq's are {key_rule(namespace)}, and RQ's need --rq", ROLES
+        lacks, roles, cause = f"the keys {key_rule(namespace)}", ROLES, _CAUSES["keys"]
     least = roles[: 2 if "reader" in roles else 1]  # the user may be meant to write, too
     lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in least)
-    advice = f"Apply the rules that {lines} prints." if roles else "Grant that to this user."
-    if named == ["eval"]:
-        advice = f"Let an admin load the scripts with `coordq doctor`. Or: {advice}"
-    message = f"Redis does not allow {what}, because this user lacks {lacks} ({text}). {advice}"
-    return RedisAccessDenied(message, refused="command")
+    advice = f"the rules that {lines} prints" if roles else "that right"
+    said = re.sub(r"^ACL failure in script: | script: (\w+, )?on @user_script.*", "", text)
+    return RedisAccessDenied(
+        f"Redis does not allow {what}, because this user lacks {lacks} ({said}). "
+        f"{f'{cause} Otherwise, use' if cause else 'Use'} a Redis user with {advice}.",
+        refused="command",
+    )

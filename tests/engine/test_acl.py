@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import logging
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,7 +16,8 @@ from coordq import Client, ConsumerGroup, connect, connect_async
 from coordq.engine import acl, scripts
 from coordq.engine.redis_errors import ReplyError, translate
 from coordq.engine.redis_url import parse
-from coordq.errors import RedisAccessDenied
+from coordq.errors import RedisAccessDenied, RedisUnreachable
+from coordq.work.process.redis_outages import OutageLog
 from tests.clusters import Cluster
 from tests.fixtures.commands import Shell, end
 from tests.redis_users import add_user, denials
@@ -116,6 +118,26 @@ def test_a_user_cannot_touch_another_namespace(server: Server, namespace: str, r
     assert f"~cq:{{{other}.*}}:*" in str(caught.value)
     assert f"`coordq acl writer --namespace {other}`" in str(caught.value)
     assert "@all" not in str(caught.value)
+    assert "Check the namespace" in str(caught.value)
+
+
+def test_a_reader_of_an_unused_namespace_is_told_so(server: Server, namespace: str) -> None:
+    """It needs no more rights, and the place in the script means nothing to it."""
+    with pytest.raises(RedisAccessDenied, match="once a writer has used it") as caught:
+        connect(add_user(server, "reader", namespace), namespace=namespace)
+
+    assert "@user_script" not in str(caught.value)
+
+
+def test_a_denial_after_an_outage_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """That is what a user with --no-eval meets after a restart of Redis."""
+    outage = OutageLog(logging.getLogger("outage"))
+
+    for error in (RedisUnreachable("gone"), RedisAccessDenied("no eval")):
+        outage.failed(error)
+        outage.failed(error)
+
+    assert caplog.messages == ["Redis does not answer: gone", "Redis denies access: no eval"]
 
 
 def test_a_reader_is_refused_each_change(

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.errors import CoordqError, RedisUnreachable
+from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable
 
 LAST_CALL_S: Final = 1.0
 REFUSAL_PAUSE_S: Final = 1.0
@@ -29,20 +29,20 @@ class OutageLog:
         self._log = log
         self._where = where
         self._meanwhile = f", {meanwhile}" if meanwhile else ""
-        self._silent = False
+        self._logged = ""
 
     def failed(self, error: BaseException) -> None:
-        """Note that a call had no answer."""
-        if not self._silent:
-            self._silent = True
+        """Note that a call had no answer. A denial is logged even if an outage was before it."""
+        what = "denies access" if isinstance(error, RedisAccessDenied) else "does not answer"
+        if self._logged not in (what, "denies access"):
+            self._logged = what
             why = str(error) or "no answer in time"
-            text = "Redis does not answer%s%s: %s"
-            self._log.warning(text, self._where, self._meanwhile, why)
+            self._log.warning("Redis %s%s%s: %s", what, self._where, self._meanwhile, why)
 
     def answered(self) -> None:
         """Note that a call was answered."""
-        if self._silent:
-            self._silent = False
+        if self._logged:
+            self._logged = ""
             self._log.info("Redis answers again%s", self._where)
 
 
