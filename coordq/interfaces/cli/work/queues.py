@@ -29,7 +29,7 @@ queue_command = CLIGroup(
 
 @queue_command.command("list")
 def queue_list(cli: GlobalOptions) -> None:
-    """List all queues that have ever been used."""
+    """List the queues with their counters and settings."""
     queues = cli.client.queues.list()
     cli.print_table(queues, QUEUE_COLUMNS, empty="No queue has been used yet.")
 
