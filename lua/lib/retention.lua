@@ -1,7 +1,8 @@
 --[[
 lib/retention: decides whether the record of a task may go, deletes it, and cancels descendants.
 
-Nothing else deletes a record or lets it expire; `needed_by` decides. A task needs the tasks that it has spawned or
+Nothing else deletes a record or lets it expire, except lib/plain_finish, whose tasks nothing needs;
+`needed_by` decides. A task needs the tasks that it has spawned or
 waited for as long as it can run again, because each run asks for them again.
 
   LIST needs:<id>      the tasks that it needs

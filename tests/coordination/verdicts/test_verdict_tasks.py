@@ -243,12 +243,11 @@ def test_a_worker_cannot_forge_a_verdict(group: JudgeGroup) -> None:
     plain = tasks.enqueue("shout", HI)
     for handle in (first, second, plain):
         handle.result(90)
-    own, other, unsigned = (
-        execute(0, "GET", keys.task(group.root, one.id)) for one in (first, second, plain)
-    )
+    own, other = (execute(0, "GET", keys.outcome(group.root, one.id)) for one in (first, second))
+    unsigned = execute(0, "GET", keys.task(group.root, plain.id)).rpartition(b"\n")[2]
 
-    def result_with(record: bytes) -> Any:
-        execute(0, "SET", keys.task(group.root, first.id), record)
+    def result_with(outcome: bytes) -> Any:
+        execute(0, "SET", keys.outcome(group.root, first.id), outcome)
         return first.result(90)
 
     assert b'"HI"' in own

@@ -58,13 +58,13 @@ def test_a_kept_signal_reaches_later_tasks(shard: ShardClient) -> None:
 
 def test_many_tasks_are_woken_page_by_page(shard: ShardClient) -> None:
     """A call must not block Redis; the nonce makes the pages one signal."""
-    ids = {waiting_step(shard, "s:go") for _ in range(250)}
+    ids = {waiting_step(shard, "s:go") for _ in range(100)}
 
     pages: list[SignalResult] = []
     while not pages or pages[-1].more:
         pages.append(send_signal_page(shard, "go", 1))
 
-    assert [page.woken for page in pages] == [100, 100, 50]
+    assert [page.woken for page in pages] == [40, 40, 20]
     assert {shard.state(one) for one in ids} == {"succeeded"}
 
 
@@ -138,7 +138,7 @@ def test_kept_signals_are_a_queue_for_each_task(shard: ShardClient) -> None:
 
 def test_a_kept_signal_does_not_overtake_an_older_one(shard: ShardClient) -> None:
     """The first sender is slow, or was killed, after its first page."""
-    for _ in range(100):
+    for _ in range(40):
         waiting_step(shard, "s:go")
     last = suspended_task(shard).id
 

@@ -132,7 +132,7 @@ def test_a_repair_releases_what_a_lost_record_needed(shard: ShardClient) -> None
 
 
 def test_only_one_library_deletes_records() -> None:
-    """The two exceptions undo or replace a record within the call that writes it."""
+    """The exceptions undo or replace a record within the call that writes it."""
     removal = re.compile(r"'(DEL|UNLINK|P?EXPIRE(AT)?)',[^)]*'t:'|'t:'[^\n]*'[EP]X'")
     found = {
         f"{folder.name}/{file.name}": amount
@@ -142,7 +142,8 @@ def test_only_one_library_deletes_records() -> None:
         if (amount := len(removal.findall(file.read_text())))
     }
 
-    assert found == {"lib/retention.lua": 2, "lib/create_tasks.lua": 1, "lib/spawn.lua": 1}
+    exceptions = ("lib/create_tasks.lua", "lib/plain_enqueue.lua", "lib/spawn.lua")
+    assert found == {"lib/retention.lua": 2} | dict.fromkeys(exceptions, 1)
 
 
 class RandomTasks:
