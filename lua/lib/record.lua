@@ -24,8 +24,9 @@ local function parse_record(text)
   if not state then
     state, version, fence, attempt, crashes, since, worker, mailbox, flags, status_end = string.match(text,
       '^([qrsdwpfc])(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n')
-    if not state then return nil end
+    if not state or attempt + crashes + since > 2 ^ 53 then return nil end -- such numbers cannot be written back
   end
+  if #version > 15 then return nil end
   local queue, name, options, args_start = string.match(text, '^\n([^ \n]+) ([^ \n]+)([^\n]*)\n()', status_end)
   if not queue then return nil end
   return {

@@ -135,7 +135,8 @@ def named_commands() -> list[str]:
 def test_the_commands_in_templates_exist(line: str) -> None:
     """Each has the options that the page names."""
     command: click.Command | None = cli
-    context, (_, *words) = click.Context(cli), shlex.split(line)
+    # click keeps the help option that it makes for the first context, so that must have -h
+    context, (_, *words) = click.Context(cli, **cli.context_settings), shlex.split(line)
     while isinstance(command, click.Group) and words:
         command = command.get_command(context, words.pop(0))
 
