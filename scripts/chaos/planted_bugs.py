@@ -76,12 +76,12 @@ BUGS: Final = {
     ),
     "ack-on-delivery": PlantedBug(
         "lua/bus/ack_and_receive.lua",
-        "    add_batch(group, stream, 1, remaining)\n",
-        "    add_batch(group, stream, 1, remaining)\n"
-        "    for _, entry in ipairs(remaining) do\n"
-        "      redis.call('XACK', key, group, entry[1])\n"
-        "      release_messages(group, stream, { entry[1] }, '0')\n"
-        "    end\n",
+        "  add_batch(group, stream, 1, entries)\n",
+        "  add_batch(group, stream, 1, entries)\n"
+        "  for _, entry in ipairs(entries) do\n"
+        "    redis.call('XACK', key, group, entry[1])\n"
+        "    release_messages(group, stream, { entry[1] }, '0')\n"
+        "  end\n",
         frozenset({"message", "session"}),
     ),
     "one-ack-for-all-groups": PlantedBug(
@@ -92,8 +92,8 @@ BUGS: Final = {
     ),
     "lost-message-ack": PlantedBug(
         "lua/bus/ack_and_receive.lua",
-        "  local acked = redis.pcall('XACK'",
-        "  if now % 5 == 0 then return end\n  local acked = redis.pcall('XACK'",
+        "  if redis.pcall('XACK'",
+        "  if now % 5 == 0 then return end\n  if redis.pcall('XACK'",
         frozenset({"redelivered"}),
     ),
     "duplicate-turn": PlantedBug(
@@ -124,8 +124,8 @@ BUGS: Final = {
     "early-group-cleanup": PlantedBug(
         "lua/bus/cleanup.lua",
         "  if not pending_entry or has_consumer(group)"
-        " or not (settings.ephemeral or has_messages(group)) then\n",
-        "  if has_messages(group) then\n"
+        " or not (settings.ephemeral or has_messages) then\n",
+        "  if has_messages then\n"
         "    remove_group(group, 'abandoned')\n"
         "  elseif not pending_entry or has_consumer(group) or not settings.ephemeral then\n",
         frozenset({"message"}),
@@ -185,7 +185,7 @@ BUGS: Final = {
         frozenset({"failed"}),
     ),
     "unhandled-is-rejected": PlantedBug(
-        "lua/bus/ack_and_receive.lua",
+        "lua/lib/redelivery.lua",
         "  if verdict == 'r' or verdict == 'p' then\n",
         "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
         frozenset({"unread"}),
