@@ -1,5 +1,5 @@
 --[[
-tasks/set_queue_options: changes a queue's settings, and applies them at once.
+tasks/set_queue_options: changes a queue's settings, also for the tasks that are in it.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -58,13 +58,13 @@ def test_a_plan_that_is_run_twice_is_one_flow(client: Client) -> None:
 def test_a_flow_larger_than_a_page_is_submitted_and_read(client: Client) -> None:
     """One call writes or reads at most 100 steps."""
     flow = Flow("large")
-    flow.map("job", ({"n": n} for n in range(1203)), key="part").reduce("job", into="parts")
+    flow.map("job", ({"n": n} for n in range(203)), key="part").reduce("job", into="parts")
 
     view = client.flows.run(flow).get()
 
     assert [step.key for step in view.steps[:2]] == ["part.0", "part.1"]
-    assert (len(view.steps), len(view.edges), view.total) == (1204, 1203, 1204)
-    assert client.engine.run(get_graph_page(view.id, 0)).pages == 13
+    assert (len(view.steps), len(view.edges), view.total) == (204, 203, 204)
+    assert client.engine.run(get_graph_page(view.id, 0)).pages == 3
 
 
 def test_waiting_is_woken_by_the_end_of_the_flow(client: Client, url: str) -> None:

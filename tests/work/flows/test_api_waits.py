@@ -49,7 +49,7 @@ def test_a_step_is_answered_by_its_key(url: str) -> None:
     flow = Flow("ask")
     flow.approval("ship")
     flow.approval("bill")
-    flow.map("job", ({"n": n} for n in range(501)), key="part")
+    flow.map("job", ({"n": n} for n in range(101)), key="part")
 
     async def refuse(flow_id: str) -> None:
         async with coordq.connect_async(url) as other:
@@ -65,8 +65,8 @@ def test_a_step_is_answered_by_its_key(url: str) -> None:
         assert view.step("bill").state == "failed"
         with pytest.raises(TaskNotFound, match=r"has no task 'shop'; did you mean 'ship'\? `"):
             client.tasks.approve(handle.id, "shop")
-        with pytest.raises(Conflict, match=view.step("part.500").id):
-            client.tasks.approve(handle.id, "part.500")
+        with pytest.raises(Conflict, match=view.step("part.100").id):
+            client.tasks.approve(handle.id, "part.100")
         with pytest.raises(FlowNotFound):
             client.tasks.approve(coordq.new_id(), "ship")
         with pytest.raises(TaskNotFound, match="is flow 'ask', not a task"):

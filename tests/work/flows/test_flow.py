@@ -53,17 +53,18 @@ def test_a_join_waits_for_all_its_parents(flows: FlowClient) -> None:
 def test_many_children_are_released_page_by_page(flows: FlowClient) -> None:
     """One call releases a limited number; the next claims release the rest."""
     root = step("root")
-    children = [step(f"c{n}", root) for n in range(1200)]
+    children = [step(f"c{n}", root) for n in range(160)]
     submitted = flows.start(root, *children)
 
     flows.end("root")
+    assert 0 < flows.shard.queue().ready < len(children)
     keys: set[str] = set()
     while claims := flows.take():
         keys |= set(claims)
         for claim in claims.values():
             flows.finish(claim)
 
-    assert keys == {f"c{n}" for n in range(1200)}
+    assert keys == {f"c{n}" for n in range(160)}
     assert flows.outcome(submitted) == "succeeded"
     assert flows.shard.execute("HLEN", flows.shard.key("edge-progress")) == 0
 

@@ -70,7 +70,7 @@ def list_tenants(shard: int, *, name: str = "") -> Call[list[TenantView]]:
 def set_tenant_weight(
     shard: int, name: str, weight: float | None, *, queue: str = ""
 ) -> Call[bool]:
-    """Set a tenant's weight on a shard, in one queue or in all. It takes effect at once.
+    """Set a tenant's weight on a shard, in one queue or in all, also for its waiting tasks.
 
     None deletes it, and without a queue also the tenant's count; its tasks stay. The reply is
     whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).

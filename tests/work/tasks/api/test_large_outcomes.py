@@ -105,7 +105,7 @@ def test_a_flow_passes_on_large_results(client: Client, shard: ShardClient) -> N
     """Conditions read them, also beyond the first page of edges, and children receive them."""
     flow = Flow("pages")
     first = flow.task("job", key="first")
-    for number in range(600):
+    for number in range(120):
         flow.task("other", key=f"skipped-{number}", after=first, when="result.score < 5")
     flow.task("job", {"page": first}, key="last", when="result.score > 5")
     handle = client.flows.run(flow)

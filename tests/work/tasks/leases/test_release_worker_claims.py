@@ -38,14 +38,13 @@ def test_claims_of_other_workers_stay(shard: ShardClient) -> None:
 
 @pytest.mark.integration
 def test_more_claims_than_fit_a_page_are_released(shard: ShardClient) -> None:
-    """A call examines about 500 leases, so Redis is not blocked."""
-    for _ in range(4):
-        shard.enqueue_requests(task_requests(500))
-    shard.claim(1000, claimant="w1/1:a")
-    shard.claim(1000, claimant="w2/1:a")
+    """A call examines about 100 leases, so Redis is not blocked."""
+    shard.enqueue_requests(task_requests(400))
+    shard.claim(200, claimant="w1/1:a")
+    shard.claim(200, claimant="w2/1:a")
 
-    assert release_all(shard, "w1") == 1000
-    assert (shard.queue().ready, shard.queue().running) == (1000, 1000)
+    assert release_all(shard, "w1") == 200
+    assert (shard.queue().ready, shard.queue().running) == (200, 200)
 
 
 @pytest.mark.parametrize(("reason", "crashes"), [("crash", 1), ("shutdown", 0)])

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from typing import Any
+
+import pytest
 
 import coordq
 from coordq.work.tasks.tenants.calls import TenantView, list_tenants
@@ -60,10 +63,11 @@ def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
         assert caught.value.facts == {"tenant": "nobody"}
 
 
-def test_a_bad_weight_changes_nothing(client: coordq.Client) -> None:
-    """It is refused before any shard is written."""
+@pytest.mark.parametrize("weight", [0, None])
+def test_a_bad_weight_changes_nothing(client: coordq.Client, weight: Any) -> None:
+    """It is refused before any shard is written. To the script, None would mean to delete."""
     with raises_code("invalid-limit"):
-        client.tenants.set_weight("acme", 0)
+        client.tenants.set_weight("acme", weight)
 
     assert client.tenants.list() == []
 
