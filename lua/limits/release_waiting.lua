@@ -23,7 +23,7 @@ local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, f
   if work_left <= 0 then return true end
   if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then
     get_limits().wake(slot)
-    work_left = work_left - 1
+    work_left = work_left - 3 -- besides its tasks, a slot takes about 15 commands
   end
 end)
 write_counters()
