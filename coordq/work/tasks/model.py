@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
@@ -184,8 +184,8 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         state=state,
         version=int(fields[0][1:]),
         fence=_int_at(fields, 1),
-        attempt=_int_at(fields, 2),
-        crashes=_int_at(fields, 3),
+        attempt=read_int(_int_at(fields, 2), 0, 2**53),
+        crashes=read_int(_int_at(fields, 3), 0, 2**53),
         spec=spec,
         created_ms=created_ms(task_id),
         since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),
