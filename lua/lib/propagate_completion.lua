@@ -371,8 +371,11 @@ local function make_flows()
     local edges_done, status = string.match(place, '^(%d+) (.)$')
     if not edges_done then return nil end
     local parent = task and parent_from(task) or { id = id, ended = 's', flow = id }
-    -- a retry has reset the counters of the flow; it removes the progress when it reaches the task
-    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. parent.flow, 'state') == 'retrying' then return nil end
+    -- a retry has reset the counters of the flow; it removes the progress and its due member when it reaches the task
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. parent.flow, 'state') == 'retrying' then
+      redis.call('ZADD', KEYS[1] .. 'due', now + 1000, 'e' .. id)
+      return nil
+    end
     parent.edges_done, parent.resumed = tonumber(edges_done), true
     parent.is_handled, parent.is_passed_on = string.lower(status) == 't', string.lower(status) == 'p'
     parent.is_undecided = status ~= string.lower(status)

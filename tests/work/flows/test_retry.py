@@ -11,6 +11,7 @@ import pytest
 from coordq.errors import Conflict
 from coordq.work.flows import calls
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
+from coordq.work.tasks.audit._sync.api import Audit
 from tests.work.flows.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
@@ -234,6 +235,7 @@ def test_what_a_cancel_has_left_to_do_does_not_fail_the_retry(flows: FlowClient)
     call = calls.retry(submitted.id, retry_id=submitted.id, limit=1)
     flows.run(call)
     flows.shard.promote()
+    assert not Audit(flows.shard.engine, dry_run=True).run().findings
     while flows.run(call).more:
         pass
 
