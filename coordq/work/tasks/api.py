@@ -168,10 +168,10 @@ class AsyncTasksAPI(AsyncTaskListAPI):
     async def enqueue_many(
         self, items: Iterable[Item], /, **options: Any
     ) -> builtins.list[AsyncTaskHandle[Any]]:
-        """Enqueues `(name, args)` or `(name, args, options)` items, up to 500 in a call.
+        """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
-        Returns the handles in order. Items with timers or differing options take more calls, except
-        with on_full="reject", where each call is all or nothing. Raises the errors of `enqueue`;
+        Returns the handles in order. With on_full="reject", each batch (500 items or 256 KiB) is
+        all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
         NotReplicated, after all were enqueued, names the ids that no replica confirmed.
         `depends_on` holds for all items.
         """
