@@ -19,6 +19,7 @@ from redis.commands.core import Script
 from redis.sentinel import MasterNotFoundError, SentinelConnectionPool, SentinelManagedConnection
 
 from coordq.base import clock
+from coordq.base.settings import rq_key_prefix
 from coordq.engine.call import Argument
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import RedisURL, mask_password
@@ -26,7 +27,7 @@ from coordq.engine.server_discovery import SentinelLocator
 from coordq.engine.sync_connection import CONNECTION_CLASSES, RedisPyConnection, TLSConnection
 from coordq.engine.sync_engine import Engine
 from coordq.engine.wire import CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, connection_options, pack
-from coordq.errors import CoordqError, InvalidSetting
+from coordq.errors import CoordqError, InvalidSetting, RedisAccessDenied
 
 __all__ = ["Pipeline", "Redis", "RedisError", "WatchError"]
 
@@ -183,6 +184,17 @@ def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -
     return _EvalClient.from_pool(_MasterPool(engine, connection_class=kind, **options))
 
 
+def check_rq_keys(client: Redis, namespace: str) -> None:
+    """Raise RedisAccessDenied if the client's user may not use RQ's keys."""
+    try:
+        client.exists(f"{rq_key_prefix()}:queues")
+    except redis.exceptions.NoPermissionError as error:
+        raise RedisAccessDenied(
+            f"Redis does not allow this user the keys {rq_key_prefix()}:* ({error}). Use a Redis "
+            f"user with the rules that `coordq acl writer --namespace {namespace} --rq` prints."
+        ) from None
+
+
 def check_same_database(client: Redis, rq_url: str, *, shown: str) -> None:
     """Raise InvalidSetting unless `rq_url` leads to the client's database, which is at `shown`."""
     try:
@@ -201,7 +213,7 @@ def check_same_database(client: Redis, rq_url: str, *, shown: str) -> None:
 
 def compare_databases(client: Redis, other: Redis) -> str:
     """What `other` is if it does not lead to the client's database; else "". Raises RedisError."""
-    probe = f"coordq-probe-{os.urandom(8).hex()}"
+    probe = f"{rq_key_prefix()}:coordq-probe:{os.urandom(8).hex()}"  # a key that --rq allows
     try:
         client.set(probe, 1, ex=60)
         return "" if other.delete(probe) == 1 else "another server or database"

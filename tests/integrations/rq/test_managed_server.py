@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from datetime import timedelta
 from pathlib import Path
 
@@ -9,7 +11,7 @@ import pytest
 import redis
 from rq import Queue
 
-from tests.integrations.rq.support import NewWorker, result_of
+from tests.integrations.rq.support import NewWorker, in_application, result_of
 from tests.redis_users import add_user, denials
 from tests.servers import ManagedServer, Server
 
@@ -43,3 +45,21 @@ def test_jobs_run_under_the_user_of_coordq_acl(
         assert result_of(second) == 7
     assert connection.hget(first.key, "status") == b"finished"
     assert set(denials(rq_server, "main")) <= {"client|setinfo", "client|info", "client|list"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("options", "code", "words"),
+    [(["--rq"], 0, "nothing left to do"), ([], 1, "`coordq acl writer --namespace main --rq`")],
+)
+def test_a_worker_starts_only_if_its_user_has_the_keys_of_rq(
+    rq_server: Server, options: list[str], code: int, words: str
+) -> None:
+    """Also with RQ_REDIS_URL, which is compared with its own URL by writing a key."""
+    url = add_user(rq_server, "writer", "main", *options)
+    command = [f"RQ_REDIS_URL={url}", sys.executable, "-m", "coordq", "worker", "--url", url]
+    command = in_application(*command, "--rq", "default", "--burst")
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+    assert (done.returncode, words in done.stderr) == (code, True), done.stderr

@@ -33,6 +33,7 @@ from coordq.integrations.rq.connection import (
     ForkReadyPool,
     Pipeline,
     RedisError,
+    check_rq_keys,
     check_same_database,
     open_rq_redis,
 )
@@ -178,6 +179,7 @@ class RQChildMain:
             attempts=rq.attempts,
         )
         connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
+        check_rq_keys(connection, engine.namespace)
         name = start.name.replace("/", "-")
         if (other_url := rq_url()) and not (rq.django or rq.flask):  # else see find_redis.py
             check_same_database(connection, other_url, shown=engine.address.shown)
