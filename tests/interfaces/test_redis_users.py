@@ -128,6 +128,22 @@ async def test_a_reader_serves_the_mcp_tools_that_read(shop: RestrictedShop) -> 
     shop.server.ask("ACL", "LOG", "RESET")
 
 
+async def test_a_reader_waits_for_a_result_over_mcp(shop: RestrictedShop) -> None:
+    """It cannot register with the task, so it polls."""
+    pytest.importorskip("mcp")
+    from tests.interfaces.mcp.support import over_stdio
+
+    async with (
+        coordq.connect_async(shop.urls["writer"]) as writer,
+        over_stdio(shop.urls["reader"], "--read-only") as call,
+    ):
+        task = await writer.tasks.enqueue("unknown", queue="nowhere")
+        assert (await call("task_result", id=task.id, wait=0.1))["state"] == "ready"
+        await writer.tasks.cancel(task.id)
+        assert (await call("task_result", id=task.id, wait=30))["state"] == "cancelled"
+    shop.server.ask("ACL", "LOG", "RESET")
+
+
 def test_a_reader_follows_output_and_searches_memory(shop: RestrictedShop) -> None:
     """It asks again instead of being woken, and its search does not count as a use."""
     with (

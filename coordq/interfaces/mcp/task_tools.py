@@ -4,8 +4,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
@@ -13,6 +15,7 @@ from pydantic import Field
 from coordq.errors import (
     FlowFailed,
     FlowNotFound,
+    RedisAccessDenied,
     TaskCancelled,
     TaskFailed,
     TaskNotFound,
@@ -89,6 +92,12 @@ async def _get(ctx: ToolContext, id: str) -> Task | FlowView:
         raise
 
 
+async def _has_ended_after(ctx: ToolContext, id: str, pause_s: float) -> bool:
+    await asyncio.sleep(pause_s)
+    found = await _get(ctx, id)
+    return found.state.ended if isinstance(found, Task) else found.ended
+
+
 async def task_result(
     ctx: ToolContext,
     *,
@@ -108,6 +117,11 @@ async def task_result(
         details["error"] = shortened(error.message, max_chars)
     except WaitTimeout:
         pass
+    except RedisAccessDenied:  # a user that only reads has to poll
+        if not wait:
+            raise
+        await ctx.wait_for(partial(_has_ended_after, ctx, id), wait)
+        return await task_result(ctx, id=id, max_chars=max_chars)
     found = await _get(ctx, id) if wait else found
     details = details or {"why": await ctx.client.tasks.why(id)}
     if not isinstance(found, Task):
