@@ -22,7 +22,7 @@ def check_settings(settings: WorkerSettings) -> None:
     check_rq_address(parse(settings.url))
 
 
-def ask_project(rq: RQSettings, given_url: str | None) -> str | None:
+def ask_project(rq: RQSettings, given_url: str | None, namespace: str | None) -> str | None:
     """The URL of the Redis that has the queues of a Django or Flask project; see `find_url`.
 
     Another process loads the project. Raises InvalidSetting, RedisUnreachable.
@@ -30,7 +30,7 @@ def ask_project(rq: RQSettings, given_url: str | None) -> str | None:
     rq.check()
     check_rq_installed()
     command = [sys.executable, "-P", "-m", "coordq.integrations.rq.worker.find_redis"]
-    request = json.dumps({"rq": asdict(rq), "url": given_url})
+    request = json.dumps({"rq": asdict(rq), "where": [given_url, namespace]})
     done = subprocess.run(command, input=request, stdout=subprocess.PIPE, text=True, check=False)
     if not done.stdout:
         raise InvalidSetting(

@@ -28,6 +28,7 @@ from tests.integrations.rq.support import (
     wait_for_run,
     wait_for_status,
 )
+from tests.redis_users import add_user
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 
@@ -193,6 +194,21 @@ def test_queues_that_one_worker_cannot_serve_are_refused(
     assert done.returncode == 2
     assert words in " ".join(done.stderr.split())
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.long
+def test_a_project_is_checked_in_the_namespace_of_its_worker(
+    rq_server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its Redis user may use no other."""
+    url = add_user(rq_server, "writer", "shop", "--rq")
+    configure_shop(monkeypatch, RQ_QUEUES={"default": {"URL": url}})
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.settings")
+    command = in_application(*WORKER, "--rq", "default", "--namespace", "shop", "--burst")
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.integration

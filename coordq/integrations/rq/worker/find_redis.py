@@ -14,6 +14,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import CoordqError, InvalidSetting
 from coordq.integrations.rq.connection import (
     RedisError,
+    check_rq_keys,
     check_same_database,
     compare_databases,
     open_rq_redis,
@@ -23,7 +24,7 @@ from coordq.integrations.rq.worker import application, frameworks
 from coordq.work.worker.rq_settings import RQSettings
 
 
-def find_url(settings: RQSettings, given_url: str | None) -> str | None:
+def find_url(settings: RQSettings, given_url: str | None, namespace: str | None) -> str | None:
     """The given URL, or else that of the first queue; None if there is neither.
 
     Raises InvalidSetting unless all queues are there; InvalidOption; the errors of `open_engine`.
@@ -37,7 +38,8 @@ def find_url(settings: RQSettings, given_url: str | None) -> str | None:
     url = url_of(queues[0].connection) if queues and given_url is None else given_url
     if url is None:
         return None
-    with open_engine(url) as engine, open_rq_redis(engine) as ours:
+    with open_engine(url, namespace=namespace) as engine, open_rq_redis(engine) as ours:
+        check_rq_keys(ours, engine.namespace)
         if not queues and (other_url := rq_url()):
             check_same_database(ours, other_url, shown=engine.address.shown)
         for queue in queues:
@@ -61,7 +63,7 @@ def main() -> None:
     with os.fdopen(os.dup(1), "w") as reply:
         os.dup2(2, 1)  # what the project prints is no part of the answer
         try:
-            answer = {"url": find_url(RQSettings.from_dict(request["rq"]), request["url"])}
+            answer = {"url": find_url(RQSettings.from_dict(request["rq"]), *request["where"])}
         except CoordqError as error:
             answer = {"code": error.code, "message": error.message}
         except RedisError as error:

@@ -97,7 +97,7 @@ def url_for_rq(cli: GlobalOptions, rq: RQSettings | None = None) -> str:
     if rq is not None and (rq.django or rq.flask):
         from coordq.integrations.rq.requirements import ask_project
 
-        url = ask_project(rq, url)
+        url = ask_project(rq, url, cli.namespace)
     return url if url is not None else (settings.rq_url() or RQ_DEFAULT_URL)
 
 
