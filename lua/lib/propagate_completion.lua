@@ -143,6 +143,9 @@ local function make_flows()
     end
     if parent.flow == '' and string.find(task.flags, 'm', 1, true) then
       redis.call('UNLINK', KEYS[1] .. 'children:' .. task.id)
+      -- it was requeued meanwhile: new edges are for its next end, as in tasks/requeue_tasks
+      task = not string.find('sfc', task.state, 1, true) and load_record(task.id)
+      if task and remove_flag(task, 'z') then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
     end
   end
 
@@ -368,6 +371,8 @@ local function make_flows()
     local edges_done, status = string.match(place, '^(%d+) (.)$')
     if not edges_done then return nil end
     local parent = task and parent_from(task) or { id = id, ended = 's', flow = id }
+    -- a retry has reset the counters of the flow; it removes the progress when it reaches the task
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. parent.flow, 'state') == 'retrying' then return nil end
     parent.edges_done, parent.resumed = tonumber(edges_done), true
     parent.is_handled, parent.is_passed_on = string.lower(status) == 't', string.lower(status) == 'p'
     parent.is_undecided = status ~= string.lower(status)

@@ -347,8 +347,10 @@ class TaskConsumer:
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
         is_sharded = self._context.engine.shards > 1
-        # A claim would probably find nothing. If it would, a wake-up follows.
-        is_idle = self._blocked and len(batch) == 1 and _is_simple_success(batch[0])
+        # A claim would probably find nothing. If it would, a wake-up follows; but none does for a
+        # task that became due while no slot was free.
+        is_waiting = self._blocked and self._slots.free > 0
+        is_idle = is_waiting and len(batch) == 1 and _is_simple_success(batch[0])
         is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
         skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
         want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
@@ -379,10 +381,10 @@ class TaskConsumer:
         claims = self._start_claimed(claimed) + len(claimed.permit_requests)
         if claimed.permit_requests:
             await self._claim_with_permits(connection, request.claimant.rpartition(":")[2], claimed)
-        has_more = await self._has_more_to_try(request, claimed)
+        has_more = await self._has_more_to_try(request, claimed) or claimed.more
         if has_more and self._slots.free > 0:
             self._request_claim()
-        return claims + has_more
+        return claims + (has_more or claimed.next_due_ms == 0)
 
     def _end_turn(self) -> bool:
         """Whether the next free slots go to other shards, which a busy one would starve."""
