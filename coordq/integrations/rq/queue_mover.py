@@ -31,6 +31,7 @@ from coordq.integrations.rq.calls import (
 )
 from coordq.integrations.rq.connection import (
     RedisError,
+    check_rq_keys,
     check_same_database,
     is_outage,
     open_rq_redis,
@@ -78,13 +79,15 @@ def move_queue(
 ) -> MoveReport:
     """Move the jobs that one of RQ's queues has now. Functions are imported from this folder.
 
-    Raises InvalidInput (invalid-name), InvalidOption, InvalidSetting, ReadOnly, RedisUnreachable.
+    Raises InvalidInput (invalid-name), InvalidOption, InvalidSetting, ReadOnly, RedisUnreachable,
+    RedisAccessDenied.
     """
     check_name("queue", to)
     sys.path.insert(0, str(Path.cwd()))  # as `rq worker` does
     loaded = load("--serializer", serializer, resolve_serializer) or resolve_serializer(None)
     with open_rq_redis(engine) as connection:
         try:
+            check_rq_keys(connection, engine.namespace)
             if rq_url := settings.rq_url():
                 check_same_database(connection, rq_url, shown=engine.address.shown)
             queue = Queue(name, connection)

@@ -32,6 +32,7 @@ from coordq.testing import run_burst
 from tests.integrations.rq.application import rewritten
 from tests.integrations.rq.support import APPLICATION, PlainRQProcess
 from tests.proxy import LossyProxy
+from tests.redis_users import add_user
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -317,3 +318,11 @@ def test_wrong_input_gets_a_sentence(queue: Queue, rq_server: Server) -> None:
     assert "did you mean 'default'" in run(words(rq_server.url, queue="defualt")).stderr
     assert "cannot be loaded" in run(words(rq_server.url, "--serializer", "no.such")).stderr
     assert "a Cluster and fake://" in run(words("fake://")).stderr
+
+
+def test_a_user_without_the_keys_of_rq_is_told_so(rq_server: Server) -> None:
+    """That is no outage, and repeating the command would not help."""
+    done = run(words(add_user(rq_server, "writer", "main"), "--json"))
+
+    assert "redis-access-denied" in done.output
+    assert "--rq" in done.output
