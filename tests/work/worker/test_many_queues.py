@@ -100,3 +100,21 @@ def test_an_idle_worker_is_woken(tmp_path: Path, new_server: Callable[..., Serve
         calls: Any = plain.info("commandstats")
         assert calls["cmdstat_hget"]["calls"] < len(QUEUES) / 3
         assert "cmdstat_bzpopmin" not in calls
+
+
+@pytest.mark.long
+def test_a_worker_that_starts_on_a_full_redis_notices_a_resume(
+    tmp_path: Path, new_server: Callable[..., Server]
+) -> None:
+    """It cannot create the stream of wake-ups then, and must not wait for its regular sweep."""
+    server = new_server()
+    with coordq.connect(server.url) as client:
+        client.queues.pause("q2000")
+        paused, first = (client.tasks.enqueue("job-0", queue=name) for name in ("q2000", "q1"))
+        server.ask("CONFIG", "SET", "maxmemory", "1")
+
+        with clerk(tmp_path, server.url, client.namespace, queues=QUEUES):
+            first.result(20)
+            client.queues.resume("q2000")
+
+            assert paused.result(20) == 1

@@ -80,7 +80,8 @@ class QueueWindow:
         self._routes, self._sweep_at = set(served.split()), clock.monotonic() + SWEEP_S
         streams = wakeups, _ = keys.wakeups(self._root), keys.events(self._root)
         create = ("XADD", wakeups, "MAXLEN", "~", 1000, "*", "e", "")  # scripts do not create it
-        await connection.attempt(create, ("EXPIRE", wakeups, 4 * SWEEP_S))
+        if not await connection.attempt(create, ("EXPIRE", wakeups, 4 * SWEEP_S)):
+            self._sweep_at = clock.monotonic() + 1  # Redis may be full; then wake-ups are lost
         start = b"%d" % (read_time(await connection.execute("TIME")) - 1)
         for names in chunks(self._filter.weights):
             checks = (("EXISTS", keys.ready_index(self._root, name)) for name in names)
