@@ -43,7 +43,7 @@ class AsyncLimitsAPI(AsyncAPIBase):
         for shard in range(self._shards):
             await self._engine.run(calls.set_limit(shard, made, shards=self._shards))
         await self._wake(made.name)
-        return await self.get(made.name)
+        return await self.get(name)
 
     async def _wake(self, name: str) -> None:
         for shard in range(self._shards):

@@ -109,3 +109,8 @@ async def test_the_async_client_behaves_the_same(url: str) -> None:
         await client.limits.resume("openai")
         assert (await client.limits.get("openai")).paused_ms == 0
         await client.limits.delete("openai")
+
+
+def test_a_limit_is_set_for_a_key_that_is_stored_encoded(client: Client) -> None:
+    """The name is encoded once."""
+    assert client.limits.set("api:São Paulo", concurrency=1).slot == "api:São Paulo"

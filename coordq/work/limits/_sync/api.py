@@ -42,7 +42,7 @@ class LimitsAPI(APIBase):
         for shard in range(self._shards):
             self._engine.run(calls.set_limit(shard, made, shards=self._shards))
         self._wake(made.name)
-        return self.get(made.name)
+        return self.get(name)
 
     def _wake(self, name: str) -> None:
         for shard in range(self._shards):
