@@ -93,10 +93,8 @@ def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
         lacks, roles, cause = f"the keys {key_rule(namespace)}", ROLES, _CAUSES["keys"]
     least = roles[: 2 if "reader" in roles else 1]  # the user may be meant to write, too
     lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in least)
-    advice = f"the rules that {lines} prints" if roles else "that right"
+    rights = f"the rules that {lines} prints" if roles else "that right"
     said = re.sub(r"^ACL failure in script: | script: (\w+, )?on @user_script.*", "", text)
-    return RedisAccessDenied(
-        f"Redis does not allow {what}, because this user lacks {lacks} ({said}). "
-        f"{f'{cause} Otherwise, use' if cause else 'Use'} a Redis user with {advice}.",
-        refused="command",
-    )
+    advice = f"{cause} Otherwise, use" if cause else "Use"
+    message = f"Redis does not allow {what}, because this user lacks {lacks} ({said}). {advice}"
+    return RedisAccessDenied(f"{message} a Redis user with {rights}.", refused="command")
