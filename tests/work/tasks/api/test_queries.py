@@ -294,7 +294,7 @@ def corrupt_id(client: Client) -> str:
 
 def test_an_unrecognized_record_is_reported(client: Client, corrupt_id: str) -> None:
     """The caller gets UnrecognizedData instead of an internal parse error."""
-    with pytest.raises(UnrecognizedData, match="not written by coordq"):
+    with pytest.raises(UnrecognizedData, match=r"not written by coordq.*newer version"):
         client.tasks.get(corrupt_id)
 
 
