@@ -143,9 +143,6 @@ local function make_flows()
     end
     if parent.flow == '' and string.find(task.flags, 'm', 1, true) then
       redis.call('UNLINK', KEYS[1] .. 'children:' .. task.id)
-      -- it was requeued meanwhile: new edges are for its next end, as in tasks/requeue_tasks
-      task = not string.find('sfc', task.state, 1, true) and load_record(task.id)
-      if task and remove_flag(task, 'z') then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
     end
   end
 

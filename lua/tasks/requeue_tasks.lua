@@ -13,6 +13,7 @@ Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not w
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
 old fences are refused. Unless it has succeeded, it keeps its steps and its checkpoint, and repeats waits that failed.
 Tasks that waited for it were told of its first end, and are not told of the next unless they wait again.
+Outside a flow, those that lib/propagate_completion had not reached yet wait for the next end.
 A step without a handler cannot be requeued.
 
 A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
@@ -50,8 +51,14 @@ local function requeue(task)
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
   local flags = string.gsub(task.flags, '[^ajrdstmnvzyiwf]', '')
-  if not option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 0 then
-    flags = string.gsub(flags, 'z', '') -- its old edges are gone, and new ones are for its next end
+  if not option(task, 'f') then
+    local edges_done = string.match(redis.call('HGET', KEYS[1] .. 'edge-progress', task.id) or '', '^%d+')
+    if edges_done then
+      redis.call('LTRIM', KEYS[1] .. 'children:' .. task.id, edges_done, -1)
+      redis.call('HDEL', KEYS[1] .. 'edge-progress', task.id)
+      redis.call('ZREM', KEYS[1] .. 'due', 'e' .. task.id)
+    end
+    flags = string.gsub(flags, 'z', '') -- the edges that were fired are gone, and all others are for its next end
   end
   task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
   task.flags = flags == '' and '-' or flags

@@ -128,17 +128,17 @@ def test_a_dependent_is_added_while_others_are_being_released(client: Client) ->
 
 
 def test_a_task_that_was_retried_before_all_were_told_gets_new_dependents(client: Client) -> None:
-    """They wait for its next end."""
+    """They wait for its next end, like those that were not told."""
     first = client.tasks.enqueue("job")
     client.tasks.enqueue_many([("next", None)] * 60, depends_on=first)
     fail(client, claim_task(client))
     client.tasks.retry(first.id)
-    held = claim_task(client)
     last = client.tasks.enqueue("last", depends_on=first)
 
-    succeed(client, held)
+    succeed(client, claim_task(client))
 
     assert last.get().state == "ready"
+    assert client.queues.get("default").waiting == 0
 
 
 def test_a_cancel_reaches_all_dependents_without_a_worker(client: Client) -> None:
