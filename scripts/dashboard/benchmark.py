@@ -6,8 +6,9 @@ sent between the measurements, so that all that Redis does during one is caused 
 
 Each page is requested --rounds times, each time with the dashboard's cache emptied. A slow page is
 sent without its content, which is then asked for as the browser does. Times are medians of the
-rounds. The longest calls are from SLOWLOG: the median of each round's longest. Commands include
-those inside scripts. The exit code is 1 when a goal is missed.
+rounds. Calls are timed by SLOWLOG, which also counts the time in which Redis had no processor. So a
+call's time is the median of the same call in all rounds; the longest single time is shown beside
+it. Commands include those inside scripts. The exit code is 1 when a goal is missed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import argparse
 import json
 import re
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -167,6 +168,10 @@ class PageVisit:
     redis_ms: float
 
 
+CallTimes = dict[str, dict[tuple[str, int], list[float]]]
+"""By script or command, and then by page and number of the call: its time in each round."""
+
+
 class DashboardMeter:
     """Uses a dashboard as browsers do, and watches its Redis."""
 
@@ -186,8 +191,8 @@ class DashboardMeter:
         self._browser.post("/actions", data=form, headers={"HX-Request": "true"}).raise_for_status()
         self._server.raw.command("SLOWLOG", "RESET")
 
-    def visit(self, address: str, longest_ms: dict[str, float]) -> PageVisit:
-        """Opens a page, and notes its calls in `longest_ms`. Raises if it shows an error."""
+    def visit(self, address: str, calls_ms: CallTimes) -> PageVisit:
+        """Opens a page, and adds its calls to `calls_ms`. Raises if it shows an error."""
         self._reset()
         before, began = self._server.snapshot(), clock.monotonic()
         with self._browser.stream("GET", address) as response:
@@ -198,9 +203,11 @@ class DashboardMeter:
         content_s, after = clock.monotonic() - began, self._server.snapshot()
         if not is_complete:  # updates have the status 200 also if they show an error
             self._browser.get(address).raise_for_status()
-        for _, _, took_us, words, *_ in self._server.raw.command("SLOWLOG", "GET", -1):
+        numbers: Counter[str] = Counter()
+        for _, _, took_us, words, *_ in reversed(self._server.raw.command("SLOWLOG", "GET", -1)):
             name = self._name_of([word.decode(errors="replace") for word in words[:2]])
-            longest_ms[name] = max(longest_ms.get(name, 0), took_us / 1000)
+            numbers[name] += 1
+            calls_ms[name][address, numbers[name]].append(took_us / 1000)
         redis_s = after.cpu_s - before.cpu_s
         return PageVisit(
             first_byte_s * 1000, content_s * 1000, after.calls - before.calls, redis_s * 1000
@@ -239,10 +246,10 @@ def measure_pages(
 ) -> tuple[list[str], list[Figure]]:
     """Returns the table of the pages, and the figures about them and their calls."""
     visits: dict[str, list[PageVisit]] = defaultdict(list)
-    calls: list[dict[str, float]] = [{} for _ in range(rounds)]
-    for longest_ms in calls:
+    calls: CallTimes = defaultdict(lambda: defaultdict(list))
+    for _ in range(rounds):
         for address in pages:
-            visits[address].append(meter.visit(address, longest_ms))
+            visits[address].append(meter.visit(address, calls))
     rows = [["page", "first byte, ms", "worst", "content, ms", "commands", "Redis CPU, ms"]]
     for address, taken in visits.items():
         first_bytes = [one.first_byte_ms for one in taken]
@@ -251,11 +258,16 @@ def measure_pages(
         name = re.sub(r"(id|group)=\w+", r"\1=...", address)
         rows.append([name, *(f"{value:,.0f}" for value in values)])
     slowest_ms = max(median(one.first_byte_ms for one in taken) for taken in visits.values())
-    longest = {name: median(one.get(name, 0) for one in calls) for name in set().union(*calls)}
+    longest = {  # a round in which a call was too short for the log counts as 0
+        name: max(median([*times, *[0] * (rounds - len(times))]) for times in same.values())
+        for name, same in calls.items()
+    }
+    once_ms = max(max(times) for name in OWN_CALLS for times in calls[name].values())
     older = sorted(longest.keys() - {*OWN_CALLS, "INFO", "SLOWLOG"}, key=lambda at: -longest[at])
     return markdown_table(rows), [
         Figure("first byte of the slowest page, ms", slowest_ms, FIRST_BYTE_GOAL_MS),
         *(Figure(f"longest {name}, ms", longest.get(name, 0), CALL_GOAL_MS) for name in OWN_CALLS),
+        Figure("longest single time of these, ms", once_ms),
         *(Figure(f"longest {name} (older), ms", longest[name]) for name in older[:6]),
     ]
 
