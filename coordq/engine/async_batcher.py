@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.batch_calls import BatchCalls
+from coordq.engine.call import PAGE, PAGE_BYTES
 
 T = TypeVar("T")
 R = TypeVar("R")
-BATCH_MAX: Final = 500
-BATCH_BYTES: Final = 1024 * 1024
 
 
 class AsyncBatcher(Generic[T, R]):
@@ -45,11 +44,12 @@ class AsyncBatcher(Generic[T, R]):
         """Sends batches, in order, until nothing is pending."""
         while pending:
             batch: list[tuple[T, asyncio.Future[R]]] = []
-            size = 0
-            while pending and len(batch) < BATCH_MAX and size < BATCH_BYTES:
+            size = weight = 0
+            while pending and weight < PAGE and size < PAGE_BYTES:
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)
+                    weight += self._calls.weight(item, batch[-1][0] if batch else None)
                     batch.append((item, future))
             if batch:
                 await self._send(batch)

@@ -6,8 +6,9 @@ alone or many at once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -19,6 +20,10 @@ BLOCK_S: Final = 2.0
 """No command blocks for longer: a wake-up can be lost, so Redis is asked again."""
 PAGE: Final = 500
 """How many items one call handles, unless it has a limit of its own."""
+SMALL_PAGE: Final = 40
+"""How many tasks one call changes, for example by cancelling them."""
+PAGE_BYTES: Final = 256 * 1024
+"""A call that carries several values ends with the one that reaches this size."""
 
 
 def blocking(seconds: float) -> str:
@@ -40,9 +45,46 @@ class Call(Generic[T]):
     replicas: int = 0
     """How many replicas the call waits for. If any, `read` gets the reply and how many have
     confirmed. See `coordq.engine.replication`."""
+    paged: bool = False
+    """Whether the script works in pages. Its last argument and first result are then a cursor, ""
+    at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
 
 
-def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
-    """Yields `items`, `size` at a time."""
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
+def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
+    """Returns the call for the page after `reply`. Its result is the reply with that page added.
+
+    Lists are joined. Of other values, the first that is not nil counts.
+    """
+
+    def join(page: list[Any]) -> list[Any]:
+        joined = page[:1]
+        for old, new in zip_longest(reply[1:], page[1:]):
+            if isinstance(old, list):
+                old.extend(new or ())
+            joined.append(new if old is None else old)
+        return joined
+
+    return Call(call.script, call.shard, (*call.args[:-1], reply[0]), join)
+
+
+def sum_of_pages(reply: list[Any]) -> int:
+    """Reads the reply of a paged script that returns `{cursor, {count}}`."""
+    return int(sum(reply[1]))
+
+
+def chunks(
+    items: Iterable[T],
+    most: int = PAGE,
+    size_of: Callable[[T], int] | None = None,
+    bytes_max: int = PAGE_BYTES,
+) -> Iterator[list[T]]:
+    """Yields `items` in lists of `most`. With `size_of`, a list also ends at `bytes_max`."""
+    chunk, size = [], 0
+    for item in items:
+        chunk.append(item)
+        size += size_of(item) if size_of else 0
+        if len(chunk) == most or size >= bytes_max:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

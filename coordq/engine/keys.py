@@ -8,7 +8,7 @@ same names from KEYS[1], which is the root. Each function has the name of its ke
 from __future__ import annotations
 
 
-def root(namespace: str, shard: int) -> str:
+def root(namespace: str, shard: int | str) -> str:
     """The prefix of every key of a shard."""
     return f"cq:{{{namespace}.{shard}}}:"
 
@@ -21,6 +21,11 @@ def task(root: str, task_id: str) -> str:
 def payload(root: str, task_id: str) -> str:
     """Arguments larger than 2 KiB: STRING, JSON."""
     return f"{root}p:{task_id}"
+
+
+def outcome(root: str, task_id: str) -> str:
+    """A result or error larger than 2 KiB: STRING, JSON, see lua/lib/outcome.lua."""
+    return f"{root}o:{task_id}"
 
 
 def ready_list(root: str, queue: str, line: str) -> str:
@@ -44,7 +49,7 @@ def queue(root: str, queue: str) -> str:
 
 
 def queues(root: str) -> str:
-    """Names of all queues ever used: SET."""
+    """Names of all queues, until they are removed as unused: SET."""
     return f"{root}queues"
 
 
@@ -96,6 +101,11 @@ def events(root: str) -> str:
 def unique(root: str, digest: str) -> str:
     """The task that holds a unique key: STRING, its id."""
     return f"{root}unique:{digest}"
+
+
+def wakeups(root: str) -> str:
+    """Wake-ups for workers with very many queues or task names: STREAM, capped, expires."""
+    return f"{root}wakeups"
 
 
 def marker(root: str, queue: str, route: str) -> str:

@@ -189,7 +189,9 @@ local function create_task(group, id, args, existing)
   if left then
     local fits = left.tasks >= 1 and left.bytes >= size
     if not fits and (not make_room or left.may_grow) then return '-' end
-    if not fits and not make_room(group, id, args, left, size) then
+    fits = fits or make_room(group, id, args, left, size)
+    if fits == nil then return '-' end
+    if not fits then
       handled[id] = group.digest or true
       return '!'
     end
@@ -232,7 +234,7 @@ local function set_timers(group)
   redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
-  if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1) end
+  if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1, true) end
 end
 
 -- A new requirement: all workers of the queue check whether they can serve it.

@@ -8,7 +8,8 @@ A record is one string of three or four lines:
            p suspended, s succeeded, f failed, c cancelled; '-' means none
   spec     <queue> <name>[ <k>=<value>]...   never changes
   args     a JSON object, or '@' when it is stored in p:<id>
-  outcome  JSON: the result, or the last error; missing until there is one
+  outcome  JSON: the result, or the last error; missing until there is one; begins with '@' when it is stored in
+           o:<id>, see lib/outcome
 
 It is one string and not a hash, because MGET and MSET then read and write a whole batch in two commands,
 and because it takes half the memory. Flags: x cancel requested, k total timeout passed,
@@ -23,8 +24,9 @@ local function parse_record(text)
   if not state then
     state, version, fence, attempt, crashes, since, worker, mailbox, flags, status_end = string.match(text,
       '^([qrsdwpfc])(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n')
-    if not state then return nil end
+    if not state or attempt + crashes + since > 2 ^ 53 then return nil end -- such numbers cannot be written back
   end
+  if #version > 15 then return nil end
   local queue, name, options, args_start = string.match(text, '^\n([^ \n]+) ([^ \n]+)([^\n]*)\n()', status_end)
   if not queue then return nil end
   return {
@@ -51,9 +53,8 @@ end
 
 -- Returns the record's text with a new status line and, if `outcome` is given, a new last line.
 local function format_record(task, outcome)
-  local status = task.state .. task.version .. ' ' .. task.fence .. ' ' .. task.attempt .. ' '
-    .. task.crashes .. ' ' .. task.since .. ' ' .. task.worker .. ' ' .. task.mailbox .. ' '
-    .. task.flags
+  local status = string.format('%s%d %s %d %d %d %s %s %s', task.state, task.version, task.fence, task.attempt,
+    task.crashes, task.since, task.worker, task.mailbox, task.flags)
   if outcome and outcome ~= '' then
     return status .. string.sub(task.text, task.status_end, args_end(task)) .. '\n' .. outcome
   end

@@ -60,12 +60,13 @@ local function repair_cancel(id)
 end
 
 local function repair_payload(id)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or redis.call('EXISTS', KEYS[1] .. 'p:' .. id) == 0 then
-    return
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then return end
+  for _, value in ipairs({ { 'p:', 'arguments' }, { 'o:', 'the outcome' } }) do
+    local key = KEYS[1] .. value[1] .. id
+    if redis.call('EXISTS', key) == 1 then
+      report_problem(id, nil, value[2] .. ' of a missing task', 'deleted', function() redis.call('UNLINK', key) end)
+    end
   end
-  report_problem(id, nil, 'arguments of a missing task', 'deleted', function()
-    redis.call('UNLINK', KEYS[1] .. 'p:' .. id)
-  end)
 end
 
 -- A key that is held for a fixed time expires by itself.
@@ -85,7 +86,7 @@ end
 -- Returns the queue and list of a ready list's key, by the first of its tasks that still exists: names may contain
 -- colons, so the key alone is ambiguous.
 local function owner_of_list(key)
-  for _, entry in ipairs(redis.call('LRANGE', key, 0, 999)) do
+  for _, entry in ipairs(redis.call('LRANGE', key, 0, 249)) do
     local task = load_record(string.sub(entry, 1, 22))
     if task and KEYS[1] .. 'ready:' .. task.queue .. ':' .. ready_list_of(task) == key then
       return task.queue, ready_list_of(task)
@@ -118,7 +119,7 @@ local function repair_ready_list(rest)
   local queue, list = owner_of_list(key)
   if not queue then
     local length = redis.call('LLEN', key)
-    if length == 0 or length > 1000 or is_known_list(rest) then return end
+    if length == 0 or length > 250 or is_known_list(rest) then return end
     return report_problem(rest, nil, 'a ready list of missing tasks', 'deleted',
       function() redis.call('UNLINK', key) end)
   end

@@ -1,7 +1,8 @@
 --[[
 lib/retention: decides whether the record of a task may go, deletes it, and cancels descendants.
 
-Nothing else deletes a record or lets it expire; `needed_by` decides. A task needs the tasks that it has spawned or
+Nothing else deletes a record or lets it expire, except lib/plain_finish, whose tasks nothing needs;
+`needed_by` decides. A task needs the tasks that it has spawned or
 waited for as long as it can run again, because each run asks for them again.
 
   LIST needs:<id>      the tasks that it needs
@@ -15,21 +16,24 @@ soon as it is not needed; c it was cancelled with the task that spawned it; e it
 released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-unsaved records any more: WORK_MAX tasks in a call, and the due member s<id> continues.
+unsaved records any more: as far as lib/follow_up_budget allows, and the due member s<id> continues.
 
 A task of another shard is listed in the same keys, on both shards; entries of lib/outbox keep them in step.
 ]]
 --- @include lib/outbox
+--- @include lib/follow_up_budget
 local retention_module = nil
 
-local function result_ttl_ms(task)
+-- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.
+local function result_ttl_ms(task, text)
+  local least_s = task.mailbox ~= '-' and string.find(text, '\n@%d') and 60 or 5
   local has_steps = task.flags ~= '-' and string.find(task.flags, 't', 1, true)
-  return 1000 * math.max(5, tonumber(option(task, 't') or has_steps and 86400 or 600))
+  return 1000 * math.max(least_s, tonumber(option(task, 't') or has_steps and 86400 or 600))
 end
 
 -- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
 local function on_task_keys(id, command, ...)
-  for _, kind in ipairs({ 'p:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
+  for _, kind in ipairs({ 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
     redis.call(command, KEYS[1] .. kind .. id, ...)
   end
 end
@@ -45,24 +49,22 @@ end
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', ttl_ms)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
   if task.options ~= '' then remember_given_id(task, ttl_ms) end
-  if string.sub(task.text, task.args_start, task.args_start) == '@'
-    or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then
+  if string.find(text, '\n@', 1, true) or task.flags ~= '-' and string.find(task.flags, '[stdwf]') then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
   end
 end
 
 local function get_retention()
   if retention_module then return retention_module end
-  local WORK_MAX = 150
-  local retention, budget, to_review = { pending = false, cancels_left = false }, WORK_MAX, {}
+  local retention, to_review = { pending = false }, {}
   retention_module = retention
 
   local function key(kind, id) return KEYS[1] .. kind .. id end
   local function has_flag(task, letter) return string.find(task.flags, letter, 1, true) ~= nil end
   local function has_ended(task) return string.find('sfc', task.state, 1, true) ~= nil end
-  local function expires_at(task) return tonumber(task.since) + result_ttl_ms(task) end
+  local function expires_at(task) return tonumber(task.since) + result_ttl_ms(task, task.text) end
   local function is_cancelling(id) return redis.pcall('HEXISTS', key('spawned:', id), 'cancel_until') == 1 end
 
   local function write_flag(task, letter)
@@ -110,7 +112,7 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
-      key('budget:', id), key('output:', id),
+      key('budget:', id), key('output:', id), key('o:', id),
       key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id))
     if task then remember_given_id(task, 0) end
   end
@@ -181,10 +183,10 @@ local function get_retention()
     if not place[2] then return true end
     local first, stop = tonumber(place[1] or 0) or 0, tonumber(place[2]) or 0
     if has_ended(task) or has_flag(task, 'x') then
-      local last = math.min(stop, first + budget + 1)
+      local last = math.min(stop, first + math.floor(work_left) + 1)
       for _, id in ipairs(redis.pcall('LRANGE', key('needs:', task.id), first, last - 1)) do
         cancel_child(task, id, cancel)
-        budget = budget - 1
+        work_left = work_left - 1
       end
       redis.call('HSET', key('spawned:', task.id), 'cancel_at', last)
       if last < stop then return false end
@@ -195,11 +197,11 @@ local function get_retention()
 
   -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
   local function release_page(holder)
-    local size = math.max(1, math.floor(budget / 2)) -- the other half is for their reviews
+    local size = math.max(1, math.floor(work_left / 2)) -- the other half is for their reviews
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then send_to_shard(id, 'forget', holder) else retention.review(id) end
-      budget = budget - 1
+      work_left = work_left - 1
     end
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
   end
@@ -246,7 +248,6 @@ local function get_retention()
 
   local function continue_later(id, wake)
     redis.call('ZADD', KEYS[1] .. 'due', now, 's' .. id)
-    retention.cancels_left = retention.cancels_left or is_cancelling(id)
     persist(id)
     local task = wake and load_record(id)
     if task then add_markers(task.queue, '*', 1) end
@@ -257,8 +258,8 @@ local function get_retention()
     local ids, wake = to_review, true
     to_review, retention.pending = {}, false
     for _, id in ipairs(ids) do
-      budget = budget - 1
-      if budget < 0 or not review_task(id, cancel) then
+      work_left = work_left - 1
+      if work_left < 0 or not review_task(id, cancel) then
         continue_later(id, wake)
         wake = false
       end

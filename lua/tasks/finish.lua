@@ -9,7 +9,7 @@ ARGV[3]  want      how many to claim, 0 for none
 ARGV[4]  lease_ms  as in tasks/claim
 ARGV[5]  queues    as in tasks/claim
 ARGV[6]  served    as in tasks/claim
-ARGV[7...]         outcomes, each:
+ARGV[7...]         outcomes, of about 256 KiB with their records, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
                    p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
                    "<kind> <units>": all that the run has spent, see limits/spend
@@ -27,10 +27,18 @@ The members of ZSET lease are id|fence, so being one is the proof of a claim. Th
 allows at maxmemory, and then it allows all that follows in the script.
 ]]
 --- @include lib/clock
---- @include lib/record
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
+--- @include lib/plain_finish
+local plain_verdicts = finish_plain()
+local plain_reply = plain_verdicts and (ARGV[3] == '0' and { {}, -1, 0, -1, -1 } or claim_plain(false))
+if plain_reply then
+  write_counters()
+  write_events()
+  return { plain_verdicts, unpack(plain_reply) }
+end
+--- @include lib/record
 --- @include lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function finish()
@@ -50,7 +58,7 @@ local function finish()
     task.state, task.version, task.since, task.worker = state, task.version + 1, now, '-'
     local size = #records
     records[size + 1] = KEYS[1] .. 't:' .. task.id
-    records[size + 2] = format_record(task, body)
+    records[size + 2] = format_record(task, store_outcome(task, body))
     if state == 'd' then
       due[#due + 1] = string.format('%.0f', now + delay_ms)
       due[#due + 1] = task.id
@@ -152,7 +160,7 @@ local function finish()
     return verdicts
   end
 
-  local verdicts = commit_all()
+  local verdicts = plain_verdicts or commit_all()
   write_records()
   propagate_completions()
 

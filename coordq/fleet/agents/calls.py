@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_ms
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, sum_of_pages
 from coordq.fleet.agents.model import AgentProfile
 from coordq.work.tasks.calls.agent_totals import AgentTotals, read_totals
 
@@ -83,14 +83,16 @@ class RegistryDelta:
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
     """Register the agents of a worker; returns how many are new or changed, -1 for no room."""
     args = [text for name, one in agents.items() for text in (name, one.text())]
-    return Call("agents/set_hosted", 0, (worker, *args), int)
+    return Call("agents/set_hosted", 0, (worker, *args, ""), sum_of_pages, paged=True)
 
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:
     """Remove the agents of a worker; returns those that no worker has now."""
-    return Call(
-        "agents/clear_hosted", 0, (worker,), lambda reply: [name.decode() for name in reply]
-    )
+
+    def read(reply: Any) -> list[str]:
+        return [name.decode() for name in reply[1]]
+
+    return Call("agents/clear_hosted", 0, (worker, ""), read, paged=True)
 
 
 def register_agent(
@@ -135,12 +137,13 @@ def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
 
 def expire_agents(epoch: int, *, after_s: float = STAND_IN_AFTER_S) -> Call[tuple[int, int]]:
     """Mark agents without workers as offline, and start stand-ins; returns how many of each."""
-    return Call("agents/expire", 0, (epoch, round(after_s * 1000)), lambda reply: (*reply,))
+    args = (epoch, round(after_s * 1000), "")
+    return Call("agents/expire", 0, args, lambda got: (sum(got[1]), sum(got[2])), paged=True)
 
 
 def get_agents(since: int = 0, *, live: bool = True) -> Call[RegistryDelta]:
     """Read the changes since a revision; 0: everything. live: also the infos of workers."""
-    return Call("agents/get", 0, (since, int(live)), _read_delta)
+    return Call("agents/get", 0, (since, int(live), ""), _read_delta, paged=True)
 
 
 def read_stand_ins(flat: Sequence[Any]) -> dict[str, StandIn]:
@@ -172,7 +175,7 @@ def _read_result(reply: Any) -> UpdateResult:
 
 
 def _read_delta(reply: Any) -> RegistryDelta:
-    now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
+    _, now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
     return RegistryDelta(
         now_ms,
         int(revision),
@@ -181,7 +184,7 @@ def _read_delta(reply: Any) -> RegistryDelta:
         read_stand_ins(stand_ins),
         None if external is None else dict(_parse_values(external, _read_external)),
         None if offline_since is None else dict(_parse_values(offline_since, read_ms)),
-        None if infos is None else tuple(infos),
+        None if infos is None else tuple(dict(_pairs(infos)).values()),
         None if totals is None else read_totals(totals),
     )
 

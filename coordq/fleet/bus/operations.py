@@ -26,7 +26,7 @@ from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import OverflowPolicy, PublishResult, batches, results
 from coordq.work.handlers.hop_limit import channels_passed
 
-CLEANUP_PAGES_MAX: Final = 50
+CLEANUP_PAGES_MAX: Final = 250
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
 
 
@@ -60,12 +60,7 @@ async def groups(
     """Reads all consumer groups, or one, summed over all shards, by name."""
     found: list[GroupView] = []
     for shard in range(1 if first_shard_only else engine.shards):
-        cursor = "0"
-        while True:
-            cursor, page = await engine.run(queries.get_groups(shard, name, cursor=cursor))
-            found += page
-            if cursor == "0":
-                break
+        found += await engine.run(queries.get_groups(shard, name))
     return queries.merge_groups(found)
 
 

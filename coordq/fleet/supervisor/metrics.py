@@ -17,6 +17,8 @@ from typing import Any, Final
 from coordq.work.worker import agent_stats
 from coordq.work.worker.agent_stats import whole_or_zero as _whole
 
+QUEUES_MAX: Final = 100
+"""The report has the rates of so many queues, the busiest ones."""
 WINDOW_S: Final = 60.0
 COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "reclaimed")
 """The counters of a queue."""
@@ -166,6 +168,7 @@ class RateMeter:
         fleet = self._fleet
         slots = sum(slots_of(info) for info in self._last_workers.values())
         busy = sum(_whole(info.get("running")) for info in self._last_workers.values())
+        busiest = sorted(self._queues, key=lambda name: -self._queues[name].rate(*COUNTERS))
         return {
             "window_s": WINDOW_S,
             **{f"{name}_s": fleet.rate(f"queue {name}") for name in COUNTERS},
@@ -177,7 +180,8 @@ class RateMeter:
             "overhead_percent": fleet.overhead(),
             "wait_ms": _percentiles(fleet.waits),
             "run_ms": _percentiles(fleet.runs),
-            "queues": {name: self._queue_facts(name) for name in sorted(self._queues)},
+            "queues": {name: self._queue_facts(name) for name in sorted(busiest[:QUEUES_MAX])},
+            "queues_left_out": len(busiest[QUEUES_MAX:]),
             "workers": {name: self._worker_facts(name) for name in sorted(self._workers)},
             "agents": {name: _agent_facts(self._agents[name]) for name in sorted(self._agents)},
         }
@@ -232,7 +236,7 @@ def slots_of(info: Mapping[str, Any]) -> int:
 
 
 def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterDelta:
-    """The growth of a queue's counters. Queues are not deleted, so a new one began at 0."""
+    """The growth of a queue's counters. A new one began at 0, also if it was removed before."""
     grown = {name: max(0, now.get(name, 0) - before.get(name, 0)) for name in COUNTERS}
     return CounterDelta(dict(grown))
 

@@ -12,14 +12,14 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordq.base.ids import child_id
-from coordq.engine.call import Argument
+from coordq.engine.call import Argument, chunks
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.tasks.spec import DEPENDS_ON_MAX
 
-PAGE_STEPS_MAX: Final = 500
+PAGE_STEPS_MAX: Final = 100
 """Steps in one call."""
-PAGE_BYTES_MAX: Final = 4 * 2**20
-"""A page ends when its arguments and edges take more than this."""
+PAGE_BYTES_MAX: Final = 128 * 1024
+"""A page ends when its arguments and edges reach this size."""
 EDGE_BYTES: Final = 100
 """Estimated size of an edge."""
 SPEC_EDGES_MAX: Final = 8
@@ -108,6 +108,10 @@ def encode_spec(
     return step.template.line_with_trace() + given
 
 
+def _size_of(step: PlannedStep) -> int:
+    return len(step.args) + len(step.template.spec_line) + EDGE_BYTES * len(step.parents)
+
+
 class FlowEncoder:
     """Iterates over the pages of a plan.
 
@@ -134,16 +138,7 @@ class FlowEncoder:
 
     def __iter__(self) -> Iterator[tuple[Argument, ...]]:
         """The arguments of each call of flows/stage_page, without the first four."""
-        page: list[PlannedStep] = []
-        size = 0
-        for step in self.plan.steps:
-            page.append(step)
-            size += len(step.args) + EDGE_BYTES * len(step.parents)
-            if len(page) == PAGE_STEPS_MAX or size > PAGE_BYTES_MAX:
-                yield self._page(page)
-                page, size = [], 0
-        if page:
-            yield self._page(page)
+        return map(self._page, chunks(self.plan.steps, PAGE_STEPS_MAX, _size_of, PAGE_BYTES_MAX))
 
     def _page(self, steps: Sequence[PlannedStep]) -> tuple[Argument, ...]:
         joins = [join for step in steps for join in self._joins.get(step.id, ())]

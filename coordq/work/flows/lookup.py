@@ -11,7 +11,6 @@ from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import TaskNotFound
 from coordq.work.flows.calls import delete
 from coordq.work.flows.status import calls
 from coordq.work.flows.status.calls import check_id
@@ -19,8 +18,8 @@ from coordq.work.flows.status.causes import describe_cause
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
 from coordq.work.flows.status.view import EdgeView, FlowView, StepView
-from coordq.work.tasks.calls.queries import notify_on_completion
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
 
 
@@ -39,7 +38,7 @@ async def _with_steps(engine: AsyncEngine, view: FlowView) -> FlowView:
     at, pages = 0, 1
     while at < pages:
         page = await engine.run(calls.get_graph_page(view.id, at))
-        found += page.steps
+        found += await _with_tracebacks(engine, page.steps)
         edges += page.edges
         at, pages = at + 1, page.pages
     whole = replace(view, steps=tuple(found), edges=tuple(edges))
@@ -47,11 +46,16 @@ async def _with_steps(engine: AsyncEngine, view: FlowView) -> FlowView:
     step = whole.returned_step()
     if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
         return whole
-    try:
-        (task,) = await engine.run(notify_on_completion([step.id]))
-    except TaskNotFound:  # it has expired since
-        return whole
-    return whole if task is None else replace(whole, result=task.result)
+    record = (await blobs.read_records(engine, [step.id]))[step.id]  # it may have expired since
+    return replace(whole, result=read_task(step.id, record).result) if record else whole
+
+
+async def _with_tracebacks(engine: AsyncEngine, steps: tuple[StepView, ...]) -> list[StepView]:
+    """Completes the errors that a page has without their tracebacks, see lua/lib/outcome.lua."""
+    ids = [one.id for one in steps if one.error and one.error.get("traceback", "") is None]
+    records = await blobs.read_records(engine, ids)
+    errors = {one: read_task(one, record).error for one, record in records.items() if record}
+    return [replace(one, error=errors[one.id]) if errors.get(one.id) else one for one in steps]
 
 
 async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgress:

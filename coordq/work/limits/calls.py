@@ -97,12 +97,9 @@ def delete_limit(shard: int, name: str) -> Call[bool]:
     return Call("limits/set", shard, (name, ""), lambda reply: reply == 1)
 
 
-def release_waiting(shard: int, name: str, cursor: str = "0") -> Call[str]:
-    """Let a page of the tasks that wait for a limit try again.
-
-    The reply is the next cursor; "0": the end.
-    """
-    return Call("limits/release_waiting", shard, (name, cursor), lambda reply: reply.decode())
+def release_waiting(shard: int, name: str) -> Call[None]:
+    """Let the tasks that wait for a limit try again."""
+    return Call("limits/release_waiting", shard, (name, ""), lambda _: None, paged=True)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
@@ -113,8 +110,15 @@ def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
     return Call("limits/pause", shard, (name, -1 if ms is None else ms), _none_if_negative)
 
 
+def list_slots(shard: int) -> Call[list[str]]:
+    """Name up to 1,000 limits of one shard that are set, paused or waited for."""
+    return Call(
+        "limits/get", shard, (), lambda reply: [one.decode(errors="replace") for one in reply]
+    )
+
+
 def get_limits(shard: int, *slots: str) -> Call[list[LimitView]]:
-    """Read these limits on one shard, or all that are set, paused or waited for."""
+    """Read one or more limits on one shard."""
     return Call(
         "limits/get",
         shard,

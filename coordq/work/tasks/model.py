@@ -12,9 +12,9 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.ids import created_ms
 from coordq.base.json_fields import JSONFields
-from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_ms
+from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.work.tasks.blobs.model import read_value
+from coordq.work.tasks.blobs.model import BlobReference, inline_part, read_value
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -161,8 +161,8 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
     """The error for a record that coordq did not write."""
     start = f": {record[:60]!r}" if record else ""
     return UnrecognizedData(
-        f"The record of task {task_id} was not written by coordq{start}. Delete it with "
-        f"`coordq queue dead-letter purge {task_id}`.",
+        f"The record of task {task_id} was not written by coordq{start}. Unless a newer version of "
+        f"coordq wrote it, delete it with `coordq queue dead-letter purge {task_id}`.",
         id=task_id,
     )
 
@@ -172,7 +172,9 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
     fields = status.decode().split(" ")
     state = BY_LETTER[fields[0][0]]
     spec = read_spec(spec_line)
-    outcome = _json(rest[0]) if rest else None
+    outcome = _json(inline_part(rest[0])) if rest else None
+    if state is TaskState.SUCCEEDED and rest and rest[0][:1] == b"@":
+        outcome = BlobReference({"$result": task_id})
     arguments = inline if inline != b"@" else args
     worker = _text_at(fields, 5)
     return Task(
@@ -182,8 +184,8 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         state=state,
         version=int(fields[0][1:]),
         fence=_int_at(fields, 1),
-        attempt=_int_at(fields, 2),
-        crashes=_int_at(fields, 3),
+        attempt=read_int(_int_at(fields, 2), 0, 2**53),
+        crashes=read_int(_int_at(fields, 3), 0, 2**53),
         spec=spec,
         created_ms=created_ms(task_id),
         since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),

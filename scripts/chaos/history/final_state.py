@@ -13,9 +13,10 @@ from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus import keys as bu_keys
-from coordq.fleet.bus.calls.queries import GroupView, get_groups, merge_groups
+from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
+from coordq.work.tasks.blobs.model import inline_part
 
 PAGE: Final = 1000
 DEAD_LETTERS_PAGE: Final = 500
@@ -96,7 +97,8 @@ def read_bus_state(engine: Engine) -> BusFinalState:
         dead_letters |= _dead_messages(engine, shard)
         for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)
-    views = merge_groups(view for shard in range(engine.shards) for view in _groups(engine, shard))
+    shards = range(engine.shards)
+    views = merge_groups(view for shard in shards for view in engine.run(get_groups(shard)))
     counters = {view.name: view.counters for view in views if not view.group.ephemeral}
     return BusFinalState(in_flight, ready_streams, entries, dead_letters, transcripts, counters)
 
@@ -117,15 +119,6 @@ def _entries(engine: Engine, shard: int, prefix: str) -> dict[str, int]:
             if stream[1:2] != "~" and stream[1:] != FANOUT_TOPIC:
                 found[stream] = int(engine.execute(shard, "XLEN", key))
     return found
-
-
-def _groups(engine: Engine, shard: int) -> Iterator[GroupView]:
-    cursor = "0"
-    while True:
-        cursor, page = engine.run(get_groups(shard, cursor=cursor))
-        yield from page
-        if cursor == "0":
-            return
 
 
 def _dead_messages(engine: Engine, shard: int) -> dict[tuple[str, str], str]:
@@ -190,7 +183,7 @@ def _counters(engine: Engine, shard: int, key: str) -> dict[str, int]:
 def _reason(record: bytes) -> str:
     """The reason of a dead letter; empty when its record has none."""
     try:
-        error = json.loads(record.rpartition(b"\n")[2])
+        error = json.loads(inline_part(record.rpartition(b"\n")[2]))
     except ValueError:
         return ""
     return str(error.get("reason", "")) if isinstance(error, dict) else ""

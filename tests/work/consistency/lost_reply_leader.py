@@ -31,8 +31,8 @@ def release_worker_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     task_id = shard.enqueue()
     shard.claim_only()
 
-    def check(page: Any) -> None:
-        assert page == heartbeat.ReleasedPage(0, 0)
+    def check(released: Any) -> None:
+        assert released == 0
         assert (shard.task(task_id).crashes, shard.queue().ready, shard.queue().running) == (
             1,
             1,
@@ -54,6 +54,19 @@ def delete_old_dead_letters(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.execute("ZRANGE", shard.key("dead"), 0, -1) == [young.encode()]
 
     return maintenance.cleanup(0, maintenance.ScanCursor(), dead_ms=60_000), check
+
+
+@case
+def remove_unused_queues(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The repeated call does not bring the queue back."""
+    shard.set_queue_options("old", paused=False)
+    shard.run(maintenance.remove_unused_queues(0, "find", ["old"], epoch=1))
+
+    def check(reply: Any) -> None:
+        assert reply == {"old"}
+        assert shard.execute("EXISTS", shard.key("queue:old"), shard.key("queues")) == 0
+
+    return maintenance.remove_unused_queues(0, "remove", ["old"], epoch=1), check
 
 
 def drifted(shard: ShardClient) -> None:

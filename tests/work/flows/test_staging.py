@@ -12,6 +12,7 @@ from coordq.base.ids import new_id
 from coordq.engine.call import Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.work.flows import calls
+from coordq.work.flows.encoding import PAGE_STEPS_MAX
 from coordq.work.flows.model import Edge, FlowPlan, PlannedStep
 from coordq.work.flows.status.calls import cleanup, get_graph_page
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -20,7 +21,7 @@ from tests.work.flows.flow_client import FlowClient, after, step
 from tests.work.flows.test_concurrency import end_and_claim, run, run_together
 from tests.work.shard_client import ShardClient
 
-MANY = 1001
+MANY = 2 * PAGE_STEPS_MAX + 1
 Link = tuple[PlannedStep, Edge]
 
 
@@ -53,7 +54,7 @@ def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
 def run_ready(flows: FlowClient) -> list[str]:
     """Run all ready tasks until none is left. Returns their keys in order."""
     ended: list[str] = []
-    while held := flows.shard.claim(200).claims:
+    while held := flows.take().values():
         ended += [json.loads(each.args)["key"] for each in held]
         flows.shard.finish(
             *(TaskOutcome("succeeded", each.id, each.fence, b'{"n":1}') for each in held)

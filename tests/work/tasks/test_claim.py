@@ -210,11 +210,12 @@ def test_a_thousand_outdated_entries_do_not_block_a_claim(shard: ShardClient) ->
         shard.cancel(each.id)
     wanted = shard.enqueue()
 
-    first = shard.claim(1)
-    found = [*first.claims, *shard.claim(1).claims]
+    results = [shard.claim(1)]
+    while results[-1].more and not results[-1].claims:
+        results.append(shard.claim(1))
 
-    assert first.more
-    assert [each.id for each in found] == [wanted]
+    assert len(results) > 1
+    assert [each.id for each in results[-1].claims] == [wanted]
 
 
 def test_an_unrecognized_record_becomes_a_dead_letter(shard: ShardClient) -> None:

@@ -96,9 +96,9 @@ def list_channels(
     """List a page of channels, the last used ones first; or only those with these names."""
 
     def read(reply: Any) -> list[ChannelView]:
-        return [_read_channel(shard, row) for row in reply]
+        return [_read_channel(shard, row) for row in reply[1]]
 
-    return Call("bus/list_channels", shard, (" ".join(names), offset, limit), read)
+    return Call("bus/list_channels", shard, (" ".join(names), offset, limit, ""), read, paged=True)
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
@@ -118,16 +118,14 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
     )
 
 
-def get_groups(
-    shard: int, name: str = "", *, cursor: str = "0", limit: int = 500
-) -> Call[tuple[str, list[GroupView]]]:
-    """List groups, with the cursor of the next page ("0" at the end); or only the group `name`."""
-    return Call("bus/get_groups", shard, (name, cursor, limit), _read_groups)
+def get_groups(shard: int, name: str = "") -> Call[list[GroupView]]:
+    """List all groups, or only the group `name`."""
+    return Call("bus/get_groups", shard, (name, ""), _read_groups, paged=True)
 
 
-def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:
-    views = [_read_group_view(reply) for reply in reply[1]]
-    return reply[0].decode(errors="replace"), [view for view in views if view is not None]
+def _read_groups(reply: Any) -> list[GroupView]:
+    views = {view.name: view for view in map(_read_group_view, reply[1]) if view is not None}
+    return list(views.values())  # by name, because a scan may return a group twice
 
 
 def _read_group_view(reply: Any) -> GroupView | None:
@@ -219,16 +217,13 @@ class DeliveryLogLine(NamedTuple):
     reason: str
 
 
-def search_delivery_log(
-    shard: int, message_id: str, cursor: str = "+"
-) -> Call[tuple[str, list[DeliveryLogLine]]]:
-    """Find lines about a message, the newest first. Returns also a cursor, "" at the end."""
+def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLine]]:
+    """Find all lines about a message, the newest first."""
 
-    def read(reply: Any) -> tuple[str, list[DeliveryLogLine]]:
-        after, *lines = (text.decode(errors="replace") for text in reply)
-        return after, [DeliveryLogLine(*line.split(" ", 4)) for line in lines]
+    def read(reply: Any) -> list[DeliveryLogLine]:
+        return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in reply[1]]
 
-    return Call("bus/search_delivery_log", shard, (message_id, cursor), read)
+    return Call("bus/search_delivery_log", shard, (message_id, ""), read, paged=True)
 
 
 def get_open_deliveries(
@@ -289,12 +284,12 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
 
 def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
     """All capacities that were set, sorted by name. They are the same on every shard."""
-    return Call("bus/get_channel_capacities", shard, (), _read_capacities)
+    return Call("bus/get_channel_capacities", shard, ("",), _read_capacities, paged=True)
 
 
 def _read_capacities(reply: Any) -> list[ChannelCapacity]:
     found = []
-    for name, value in sorted(zip(reply[::2], reply[1::2], strict=True)):
+    for name, value in sorted(set(zip(reply[1][::2], reply[1][1::2], strict=True))):
         entries, _, size = value.partition(b" ")
         if entries.isdigit() and size.isdigit():  # otherwise coordq did not write it
             found.append(ChannelCapacity(name.decode(errors="replace"), int(entries), int(size)))

@@ -168,11 +168,12 @@ class TasksAPI(TaskListAPI):
     def enqueue_many(
         self, items: Iterable[Item], /, **options: Any
     ) -> builtins.list[TaskHandle[Any]]:
-        """Enqueues `(name, args)` or `(name, args, options)` items, up to 500 in a call.
+        """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
-        Returns the handles in order. With on_full="reject" each call is all or nothing. Raises the
-        errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
-        confirmed. `depends_on` holds for all items.
+        Returns the handles in order. With on_full="reject", each batch (500 items or 256 KiB) is
+        all or nothing, so others may be enqueued despite QueueFull. Raises the errors of `enqueue`;
+        NotReplicated, after all were enqueued, names the ids that no replica confirmed.
+        `depends_on` holds for all items.
         """
         with tracing.sending("enqueue", options.get("queue")) as note:
             if "depends_on" in options:
@@ -183,7 +184,12 @@ class TasksAPI(TaskListAPI):
                     if len(request.args) > PAYLOAD_MAX:
                         requests[at] = blobs.store_args(self._engine, request)
                 batches = split_into_batches(requests, self._shards)
-                replies = self._engine.run_many(batch_calls(requests, batches))
+                calls = batch_calls(requests, batches)
+                shards = {shard_of(requests[places[0]].id) for _, places in batches}
+                if len(requests) <= enqueue.BULK_MAX and len(shards) < len(batches):
+                    replies = [self._engine.run(call) for call in calls]  # keeps the order
+                else:
+                    replies = self._engine.run_many(calls)
                 results = self._collect_results(requests, batches, replies)
                 enqueue.check_replicated(results)
             note(results)
@@ -275,7 +281,7 @@ class TasksAPI(TaskListAPI):
         InvalidSetting (no-blob-store) and CoordqError (blob-lost).
         """
         task = (self._engine.run(get_task(task_id))).task
-        return blobs.load_task(self._engine, task) if load_blobs else task
+        return blobs.load_task(self._engine, task, from_store=load_blobs)
 
     def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -397,7 +403,7 @@ class TasksAPI(TaskListAPI):
                 id=task_id,
                 state=answer,
             )
-        return (self._engine.run(get_task(task_id))).task
+        return self.get(task_id, load_blobs=False)
 
     @overload
     def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...

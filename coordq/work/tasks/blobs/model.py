@@ -22,7 +22,15 @@ NAME: Final = re.compile(r"[0-9a-v]{22}\.[0-9a-f]{32}")
 
 
 class BlobReference(dict[str, Any]):
-    """Stands for a value that was not loaded. Its keys are `$blob`, `bytes` and `sha256`."""
+    """Stands for a value that was not loaded. Its keys are `$blob`, `bytes` and `sha256`.
+
+    For a result that is in Redis, outside its record, the only key is `$result`: the task's id.
+    """
+
+
+def inline_part(line: bytes) -> bytes:
+    """Returns the JSON in the last line of a record, see lua/lib/outcome.lua."""
+    return line.lstrip(b"@0123456789") if line[:1] == b"@" else line
 
 
 def write_reference(name: str, size: int, sha256: str) -> bytes:

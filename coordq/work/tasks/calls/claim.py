@@ -46,6 +46,8 @@ class Claim:
     """What was left of its total timeout at the claim, by Redis's clock; None: not known."""
     unreadable: str = ""
     """Why its record cannot be read, if so. Then only `id`, `fence` and `key` are true."""
+    size: int = field(default=0, compare=False)
+    """Bytes of its record."""
 
     @property
     def name(self) -> str:
@@ -98,6 +100,8 @@ class ClaimResult:
     """For how long the task in the middle was ready; -1: not known."""
     permit_requests: Sequence[bytes] = ()
     """Tasks that need a permit before they are claimed: see lua/lib/shared_limits.lua."""
+    is_held_back: bool = False
+    """Whether tasks may be left that the claimant gets later: ask again after `next_due_ms`."""
 
 
 def join_routes(routes: Iterable[str]) -> str:
@@ -142,6 +146,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         f"{text_id}|{token}",
         not rest.endswith(b" -") and b"s" in rest.rpartition(b" ")[2],
         total_left_ms=_total_left_ms(more[0]) if more else None,
+        size=len(record),
     )
 
 
@@ -167,6 +172,7 @@ def read_claim_result(  # noqa: PLR0917 - the reply, unpacked
         routes,
         waited_ms,
         requests or (),
+        more < 0,
     )
 
 

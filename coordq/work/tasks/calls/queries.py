@@ -122,11 +122,12 @@ def notify_on_completion(ids: Sequence[str], *, mailbox: str = "") -> Call[list[
     """Return the tasks that have ended, and None for each of the others.
 
     mailbox: receives the others when they end; see `read_completion`.
-    ids: up to 500 of one shard. The reply raises TaskNotFound.
+    ids: up to 200 of one shard. The reply has as many of them as fit, at least one, and raises
+        TaskNotFound.
     """
 
     def read(reply: Any) -> list[Task | None]:
-        return [_read_if_ended(task_id, record) for task_id, record in zip(ids, reply, strict=True)]
+        return list(map(_read_if_ended, ids, reply))
 
     return Call("tasks/notify_on_completion", shard_of(ids[0]), (mailbox, *ids), read)
 
@@ -143,9 +144,9 @@ def read_completion(entry: bytes) -> tuple[str, Task]:
     return task_id.decode(), read_task(task_id.decode(), record)
 
 
-def by_shard(ids: Sequence[str]) -> list[list[str]]:
-    """Groups ids by shard, at most 500 in a group, as the Lua scripts take them."""
+def by_shard(ids: Sequence[str], size: int = 200) -> list[list[str]]:
+    """Groups ids by shard, at most `size` in a group, as the Lua scripts take them."""
     groups: dict[int, list[str]] = {}
     for task_id in ids:
         groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)
-    return [list(chunk) for group in groups.values() for chunk in chunks(group)]
+    return [chunk for group in groups.values() for chunk in chunks(group, size)]

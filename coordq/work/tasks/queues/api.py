@@ -23,7 +23,10 @@ NAMED_MAX: Final = 20
 
 
 class AsyncQueuesAPI(AsyncAPIBase):
-    """The queues of a namespace. A queue exists from its first task or setting on."""
+    """The queues of a namespace. The first task or setting creates a queue.
+
+    The supervisor removes one that has been empty and unused for a day.
+    """
 
     async def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
@@ -107,8 +110,5 @@ class AsyncQueuesAPI(AsyncAPIBase):
         await self.get(name)
         total = 0
         for shard in range(self._shards):
-            more = True
-            while more:
-                cancelled, more = await self._engine.run(calls.purge_queue(shard, name))
-                total += cancelled
+            total += await self._engine.run(calls.purge_queue(shard, name))
         return total

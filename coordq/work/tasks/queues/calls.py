@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call, sum_of_pages
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -159,7 +159,8 @@ def set_queue_options(
     check_name("queue", name)
     chosen = _checked(settings)
     args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
-    return Call("tasks/set_queue_options", shard, args, lambda flat: read_queue(name, flat, -1))
+    script = "tasks/set_queue_options"
+    return Call(script, shard, (*args, ""), lambda got: read_queue(name, got[1], -1), paged=True)
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
@@ -187,12 +188,10 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
     return chosen
 
 
-def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, bool]]:
-    """Cancel ready and scheduled tasks. The reply is how many, and whether to call again."""
-    check_name("queue", name)
-    return Call(
-        "tasks/purge_queue", shard, (name, limit), lambda reply: (int(reply[0]), reply[1] == 1)
-    )
+def purge_queue(shard: int, name: str, *, limit: int = SMALL_PAGE) -> Call[int]:
+    """Cancel ready and scheduled tasks, `limit` in each page. The reply is how many."""
+    args = (check_name("queue", name), limit, "")
+    return Call("tasks/purge_queue", shard, args, sum_of_pages, paged=True)
 
 
 def get_queues(

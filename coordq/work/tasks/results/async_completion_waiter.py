@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
@@ -24,6 +24,7 @@ from coordq.work.tasks.results.completion import CompletionKind
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
 """How often to ask Redis while messages keep coming: one may have been lost with a server."""
+_Wait = Callable[[float | None], Awaitable[T]]
 _Waiting = dict[str, list["asyncio.Future[T]"]]
 
 
@@ -47,7 +48,7 @@ class AsyncCompletionWaiter(Generic[T]):
 
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
-        with self.expect(subject) as wait:
+        with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 known: T = ended
@@ -56,19 +57,22 @@ class AsyncCompletionWaiter(Generic[T]):
                 blocking_waits.check_may_wait(self._engine.namespace, self._kind.noun, subject)
             return await wait(timeout)
 
-    @contextmanager
-    def expect(self, subject: str) -> Iterator[Callable[[float | None], Awaitable[T]]]:
+    def expect(self, subject: str) -> AbstractContextManager[_Wait[T]]:
         """Listens for an end that has not happened yet. Yields the function that waits for it.
 
         Raises RedisUnreachable when the client is closed.
         """
+        return self._expect(subject, listen=True)
+
+    @contextmanager
+    def _expect(self, subject: str, *, listen: bool) -> Iterator[_Wait[T]]:
         if self._closed:
             raise _closed(self._kind.noun, subject)
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         shard = shard_of(subject)
         waiting = self._waiting.setdefault(shard, {})
         waiting.setdefault(subject, []).append(future)
-        if shard not in self._listeners:
+        if listen and shard not in self._listeners:
             self._listeners[shard] = self._tasks.start(self._listen(shard))
         try:
             yield partial(self._receive, subject, future)
@@ -126,10 +130,12 @@ class AsyncCompletionWaiter(Generic[T]):
                     await self._look_up_one(waiting, subject)
 
     async def _look_up(self, waiting: _Waiting[T], ids: Sequence[str]) -> None:
-        found = await self._engine.run(self._kind.watch(ids, self.mailbox))
-        for subject, ended in zip(ids, found, strict=True):
-            if ended is not None:
-                _resolve(waiting, subject, ended)
+        while ids:
+            found = await self._engine.run(self._kind.watch(ids, self.mailbox))
+            for subject, ended in zip(ids, found, strict=False):
+                if ended is not None:
+                    _resolve(waiting, subject, ended)
+            ids = ids[len(found) :]
 
     async def _look_up_one(self, waiting: _Waiting[T], subject: str) -> None:
         try:

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
 
 import coordq
 from coordq.work.tasks.tenants.calls import TenantView, list_tenants
@@ -59,10 +63,11 @@ def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
         assert caught.value.facts == {"tenant": "nobody"}
 
 
-def test_a_bad_weight_changes_nothing(client: coordq.Client) -> None:
-    """It is refused before any shard is written."""
+@pytest.mark.parametrize("weight", [0, None])
+def test_a_bad_weight_changes_nothing(client: coordq.Client, weight: Any) -> None:
+    """It is refused before any shard is written. To the script, None would mean to delete."""
     with raises_code("invalid-limit"):
-        client.tenants.set_weight("acme", 0)
+        client.tenants.set_weight("acme", weight)
 
     assert client.tenants.list() == []
 
@@ -99,9 +104,9 @@ def test_many_queues_are_added_up_over_several_calls(client: coordq.Client) -> N
     for queue in queues[::50]:
         client.tenants.set_weight("acme", 2, queue=queue)
 
-    first_page = client.engine.run(list_tenants(0))
+    first_page = client.engine.run(replace(list_tenants(0), paged=False))
 
-    assert sum(view.backlog for view in first_page.tenants) < 150
+    assert sum(view.backlog for view in first_page) < 150
     acme = TenantView("acme", 1, started=0, backlog=300, queues=dict.fromkeys(queues[::50], 2))
     assert client.tenants.list() == [acme, TenantView("globex", 1, started=0, backlog=1)]
     assert client.tenants.get("acme") == acme

@@ -366,7 +366,7 @@ class SessionsAPI(APIBase):
             order: "free", or "round-robin": participants speak in turn, in the order of joining.
             max_turns: how many turns it may have.
             max_bytes: how large its turns may be together.
-            max_participants: how many agents may take part.
+            max_participants: how many agents may take part, up to 100.
             idle_timeout: it closes after this many seconds without a turn.
             retention: seconds for which it is kept after it has closed.
             deadline: it closes after this many seconds in any case. 0: never.
@@ -419,13 +419,13 @@ class SessionsAPI(APIBase):
         for shard in range(self._shards):
             offset = 0
             while offset < limit:
-                want = min(calls.PAGE, limit - offset)
+                want = min(calls.LIST_PAGE, limit - offset)
                 page = self._engine.run(
                     calls.list_sessions(shard, agent, offset=offset, limit=want)
                 )
                 found += [view for view in page if not agent or view.state == "open"]
                 offset += len(page)
-                if len(page) < calls.PAGE:
+                if len(page) < calls.LIST_PAGE:
                     break
         found.sort(key=lambda view: (-view.updated_ms, view.id))
         return found[:limit]

@@ -22,7 +22,10 @@ NAMED_MAX: Final = 20
 
 
 class QueuesAPI(APIBase):
-    """The queues of a namespace. A queue exists from its first task or setting on."""
+    """The queues of a namespace. The first task or setting creates a queue.
+
+    The supervisor removes one that has been empty and unused for a day.
+    """
 
     def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
@@ -106,8 +109,5 @@ class QueuesAPI(APIBase):
         self.get(name)
         total = 0
         for shard in range(self._shards):
-            more = True
-            while more:
-                cancelled, more = self._engine.run(calls.purge_queue(shard, name))
-                total += cancelled
+            total += self._engine.run(calls.purge_queue(shard, name))
         return total

@@ -22,17 +22,7 @@ class TenantsAPI(APIBase):
     def _read_tenants(self, name: str = "") -> builtins.list[TenantView]:
         parts: list[TenantView] = []
         for shard in range(self._shards):
-            found: dict[str, TenantView] = {}
-            cursor, adds = "0", False
-            while True:
-                page = self._engine.run(calls.list_tenants(shard, cursor, name=name))
-                for view in page.tenants:
-                    known = found.get(view.name) if adds else None
-                    found[view.name] = calls.add_parts(known, view) if known else view
-                cursor, adds = page.cursor, page.is_partial
-                if cursor == "0":
-                    break
-            parts += found.values()
+            parts += self._engine.run(calls.list_tenants(shard, name=name))
         return calls.merge_tenants(parts)
 
     def get(self, name: str) -> TenantView:
@@ -47,6 +37,7 @@ class TenantsAPI(APIBase):
         queue: sets it for this queue only. The tenant need not have had a task yet.
         Raises InvalidInput (invalid-limit, invalid-name).
         """
+        weight = calls.check_weight(weight)
         for shard in range(self._shards):
             self._engine.run(calls.set_tenant_weight(shard, name, weight, queue=queue))
         return self.get(name)
@@ -59,7 +50,7 @@ class TenantsAPI(APIBase):
         """
         known = False
         for shard in range(self._shards):
-            known |= self._engine.run(calls.delete_tenant(shard, name, queue=queue))
+            known |= self._engine.run(calls.set_tenant_weight(shard, name, None, queue=queue))
         if not known and queue:
             raise NotFound(
                 f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
