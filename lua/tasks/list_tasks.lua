@@ -1,5 +1,5 @@
 --[[
-tasks/list_tasks: finds the tasks of a state that match a filter, up to 60 entries a call.
+tasks/list_tasks: finds the tasks of a state that match a filter, up to 40 entries a call.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -24,7 +24,7 @@ of these levels: a cursor, offset or score, and the member that was read last. O
 tasks/get_records returns all of it.
 ]]
 --- @include lib/record
-local ENTRIES_MAX, BYTES_MAX = 60, 128 * 1024
+local ENTRIES_MAX, BYTES_MAX = 40, 128 * 1024
 local states, want, queue, name, tenant = ARGV[1], tonumber(ARGV[3]), ARGV[4], ARGV[5], ARGV[6]
 local since_ms, until_ms, with_errors = tonumber(ARGV[7]), tonumber(ARGV[8]), ARGV[9] == '1'
 local reply, scanned, work, bytes, last_ms = { 0, '', 0 }, 0, 0, 0, 2 ^ 53
@@ -137,7 +137,7 @@ local function walk_members(command, key, path, each, of_ids)
   local cursor, last = resume_level()
   cursor = cursor or '0'
   repeat
-    local page, members = redis.call(command, key, cursor, 'COUNT', 40), {}
+    local page, members = redis.call(command, key, cursor, 'COUNT', 25), {}
     for i = 1, #page[2], command == 'ZSCAN' and 2 or 1 do members[#members + 1] = page[2][i] end
     table.sort(members, of_ids and function(a, b) return a > b end or nil)
     work = work + 1 + math.floor(#members / 4)

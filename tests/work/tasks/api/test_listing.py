@@ -132,12 +132,12 @@ def test_a_bounded_search_says_how_far_it_has_looked(client: Client) -> None:
     """Without a bound, the same search is complete."""
     wanted = enqueue(client, 1, "rare", delay=900)
     enqueue(client, 900, delay=600)
-    page = client.tasks.list(name="rare", max_scanned=300)
+    page = client.tasks.list(name="rare", max_scanned=400)
 
-    assert (page, page.scanned, bool(page.cursor)) == ([], 300, True)
+    assert (page, page.scanned, bool(page.cursor)) == ([], 400, True)
     assert [task.id for task in client.tasks.list(name="rare", cursor=page.cursor)] == wanted
     assert [task.id for task in client.tasks.list(name="rare")] == wanted
-    assert client.tasks.count(max_scanned=300).to_json() == {"count": 300, "exact": False}
+    assert client.tasks.count(max_scanned=400).to_json() == {"count": 400, "exact": False}
     assert client.tasks.count().to_json() == {"count": 901, "exact": True}
 
 

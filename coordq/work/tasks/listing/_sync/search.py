@@ -19,7 +19,7 @@ from coordq.work.tasks.model import Task, TaskState
 UNFINISHED: Final = ("w", "d", "q", "r", "p")
 """In the order of a task's life, so that a task that moves on during a search is still found."""
 _SHOWN_ORDER: Final = "rpqdwfsc"
-_CALL_WORK: Final = 60
+_CALL_WORK: Final = 40
 """A call that stopped early counts as so many entries, since it may have seen only empty queues."""
 
 
