@@ -9,6 +9,7 @@ import pytest
 
 from chaos.checks.checker import check
 from chaos.history.history import AcknowledgedTask, FinalState, History
+from coordq.base.ids import child_id
 from tests.chaos.history_builder import START_MS, A, B, BuildHistory, HistoryBuilder, broken_rules
 
 # -- allowed ---------------------------------------------------------------------------------------
@@ -315,13 +316,16 @@ def test_an_order_may_wait_for_an_approver_that_has_ended(
     reason: str, *, was_end_lost: bool, is_stuck: bool
 ) -> None:
     """Nobody answers if the approver crashed three times, or saw an end that a failover lost."""
-    builder, approver = HistoryBuilder(), A[:-1] + "v"
+    builder, approver = HistoryBuilder(), child_id(A, "approver")
     for version, kind in enumerate(("ready", "running", "suspended", "succeeded"), 1):
         builder.event(A, kind, version, 10, name="order")
     end = builder.history.events[0].pop()
     builder.history.rolled_back_events[0] = [[end] if was_end_lost else []]
     for version, kind in enumerate(("ready", "running", "failed"), 1):
         builder.event(approver, kind, version, 11, name="approver", detail=reason)
+    for version, kind in enumerate(("ready", "running", "succeeded"), 1):
+        # Another order has the same millisecond in its id, and so has its approver.
+        builder.event(child_id(A[:-1] + "v", "approver"), kind, version, 12, name="approver")
 
     found = {(one.rule, one.subject) for one in check(builder.history).violations}
 

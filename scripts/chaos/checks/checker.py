@@ -73,7 +73,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 
-from chaos.checks.agent_runs import ID_TIME, check_agent_runs
+from chaos.checks.agent_runs import check_agent_runs
 from chaos.checks.answers import check_answers
 from chaos.checks.blame import check_blame
 from chaos.checks.callbacks import check_callbacks
@@ -92,6 +92,7 @@ from chaos.checks.task_timeline import TaskTimeline, check_timelines
 from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
 from chaos.workload.tasks import MADE_BY_HANDLERS
+from coordq.base.ids import child_id
 
 SLACK_MS = 250
 """For differences between the clocks of one machine, and because Redis rounds a script's time."""
@@ -178,14 +179,13 @@ def _orders_without_approver(history: History, timelines: dict[str, TaskTimeline
 
     It was given up after three crashes, or it saw an end of the order that a failover then lost.
     """
-    approvers = {key[ID_TIME]: one for key, one in timelines.items() if one.name == "approver"}
     lost = chain.from_iterable(chain.from_iterable(history.rolled_back_events.values()))
     lost_ends = {event.subject for event in lost if event.kind == "succeeded"}
     return {
         task_id
         for task_id, one in timelines.items()
         if (one.name, one.last) == ("order", "suspended")
-        and (approver := approvers.get(task_id[ID_TIME]))
+        and (approver := timelines.get(child_id(task_id, "approver")))
         and (approver.detail == CRASHED_TOO_OFTEN or (approver.ended and task_id in lost_ends))
     }
 

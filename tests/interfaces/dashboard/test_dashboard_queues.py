@@ -83,6 +83,8 @@ def test_the_keyboard_is_enough(client: Client, tab: Tab) -> None:
     expect(tab.button("Back")).to_be_focused()
     keyboard.press("Escape")
     expect(tab.button("Purge mail")).to_be_focused()
+    # A busy browser handles keys before timers, so the question must work without any timer.
+    tab.page.evaluate("() => { window.setTimeout = () => 0; }")
     keyboard.press("Enter")
     expect(tab.button("Back")).to_be_focused()
     keyboard.press("Tab")
