@@ -15,8 +15,8 @@ ARGV[7...]         steps and pending parents, see lib/add_flow_tasks; their spec
                    then amount, and edges, each: parent, child, <on><policy>, n (see lib/edge_rules; "?" when the
                    child exists already), condition ("" for none; of an existing child only)
                    then, when steps are staged, amount, and pairs: a child that exists already, and how many
-                   of the staged edges lead into it; there are no steps and pending parents then, and the
-                   edges are those that could not be staged, because they come from a task that existed already
+                   of the staged edges lead into it; then the same for parents that exist already. There are no
+                   steps and pending parents then, and the edges are only those with "?" that could not be staged
 
 Returns  {"ok"}    also for what an earlier call did: steps and edges that exist are skipped
          {"missing"}  there is no such flow
@@ -85,12 +85,33 @@ local function read_joins(at)
     known[id] = child
     joins[i] = { child = id, amount = tonumber(ARGV[at + 2 * i]) }
   end
-  return joins, nil
+  return joins, nil, at + 1 + 2 * #joins
 end
 
 local function load_once(id)
   if known[id] == nil and not is_new[id] then known[id] = load_record(id) or false end
   return known[id]
+end
+
+-- Returns the staged lists of edges from existing tasks, {parent, key, amount}; nil if one is not complete. Edges that
+-- have to be looked at one by one are added to `edges` instead: those that may close a cycle, or come from outside.
+local function read_staged_lists(at, edges, may_close_cycle)
+  local lists = {}
+  for i = 1, staged ~= '' and tonumber(ARGV[at]) or 0 do
+    local id, amount = ARGV[at + 2 * i - 1], tonumber(ARGV[at + 2 * i])
+    local key, parent = staged_edges_key(staged, id), load_once(id)
+    if redis.call('LLEN', key) ~= amount then return nil end
+    if parent and option(parent, 'f') == flow and not may_close_cycle then
+      lists[#lists + 1] = { parent = id, key = key, amount = amount }
+    else
+      for _, text in ipairs(redis.call('LRANGE', key, 0, -1)) do
+        local child = string.sub(text, 1, 22)
+        edges[#edges + 1] = { parent = id, child = child, kind = string.sub(text, 23, 24), n = string.sub(text, 25) }
+        is_new[child] = true
+      end
+    end
+  end
+  return lists
 end
 
 -- Returns the edges that do not exist yet, or an error about one.
@@ -118,6 +139,7 @@ end
 -- Returns the path of a cycle that the edges would close, or nil. A task without parents closes none. The edges of
 -- joins are in their lists already.
 local function find_cycle(edges, joins)
+  if #edges == 0 then return nil end -- no staged step waits for an existing task
   local children, has_parent, targets, suspects = {}, {}, {}, {}
   for _, edge in ipairs(edges) do
     children[edge.parent] = children[edge.parent] or {}
@@ -180,48 +202,53 @@ local function count_edge(edge)
   return n .. early
 end
 
--- Returns the task that counts for a parent: itself, or the last of its alternatives that took over.
-local function last_of(task)
-  for _ = 1, 100 do
-    local id = task.state == 'f' and option(task, 'k')
-    local other = id and load_record(id)
-    if not other or not string.find(other.flags, 'v', 1, true) then break end
-    task = other
+-- Appends a LIST to another one, or prepends that one if it is shorter. Returns the length that `to` had.
+local function move_list(from, to)
+  local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
+  if amount > before then
+    for left = before, 1, -2000 do redis.call('LPUSH', from, unpack(redis.call('RPOP', to, math.min(left, 2000)))) end
+    redis.call('RENAME', from, to)
+  else
+    for left = amount, 1, -2000 do redis.call('RPUSH', to, unpack(redis.call('LPOP', from, math.min(left, 2000)))) end
   end
-  return task
+  return before
 end
 
--- Stores the edges of one parent. Those of a parent that has ended are added to `at_once`; or to its field paged, if
--- there are many and they are the last in the parent's own list.
+-- Stores the edges of one parent: texts, or one of read_staged_lists. If its end was propagated, they are added to
+-- `at_once`; or to its field paged, if there are many or they wait for the next end of a requeued step.
 local function add_edges(parent, texts, at_once)
-  local task = known[parent]
+  local task, key, before = known[parent], KEYS[1] .. 'children:' .. parent, nil
   if task == false then
     for _, text in ipairs(texts) do get_waits().add_remote(parent, text) end
     return
   end
-  local over = task and string.find(ENDED, task.state, 1, true)
-  if not over or option(task, 'f') then
+  local over, is_step = task and string.find(ENDED, task.state, 1, true), task and option(task, 'f')
+  if texts.key then
+    before = move_list(texts.key, key)
+    redis.call('PERSIST', key)
+  elseif not over or is_step then
     for first = 1, #texts, 2000 do
-      redis.call('RPUSH', KEYS[1] .. 'children:' .. parent, unpack(texts, first, math.min(first + 1999, #texts)))
+      before = redis.call('RPUSH', key, unpack(texts, first, math.min(first + 1999, #texts))) - #texts
     end
   end
   if not task then return end
-  if not string.find(task.flags, 'm', 1, true) and (not over or option(task, 'f')) then
+  if not string.find(task.flags, 'm', 1, true) and (not over or is_step) then
     add_flag(task, 'm')
     redis.call('SET', KEYS[1] .. 't:' .. parent, format_record(task), 'KEEPTTL')
   end
-  if not over or string.find(task.flags, 'y', 1, true) then return end
-  local last = last_of(task)
-  if not string.find(ENDED, last.state, 1, true) then return end
-  -- the edges are in a list that is still being fired
-  if option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', last.id) == 1 then return end
-  if #texts > work_left and task.state == 's' and option(task, 'f') and not option(task, 'a') then
-    return table.insert(at_once.paged, { task, #texts })
+  if not over and not (is_step and string.find(task.flags, 'z', 1, true)) then return end
+  local last = get_flows().last_of(task)
+  local is_open = not string.find(ENDED, last.state, 1, true)
+  if string.find(task.flags .. last.flags, 'y', 1, true) or is_open and not string.find(last.flags, 'z', 1, true) then return end
+  if is_step then
+    local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent, last.id))
+    if own or of_last and not string.find(of_last, ' l', 1, true) then return end -- their list is still being fired
+    if is_open or texts.key or #at_once + #texts > work_left then return table.insert(at_once.paged, { task, before }) end
   end
   for _, text in ipairs(texts) do at_once[#at_once + 1] = { task = last, text = text } end
 end
 
-local function write_edges(edges)
+local function write_edges(edges, lists)
   local by_parent, order, at_once = {}, {}, { paged = {} }
   for _, edge in ipairs(edges) do
     if edge.n == '?' then edge.n = count_edge(edge) end
@@ -232,6 +259,7 @@ local function write_edges(edges)
     table.insert(by_parent[edge.parent], edge.child .. edge.kind .. edge.n)
   end
   for _, parent in ipairs(order) do add_edges(parent, by_parent[parent], at_once) end
+  for _, list in ipairs(lists) do add_edges(list.parent, list, at_once) end
   return at_once
 end
 
@@ -273,22 +301,11 @@ local function write_new_steps(steps, edges)
   return roots_added
 end
 
--- Appends a LIST to another one, or prepends that one if it is much shorter. The caller deletes what is left of `from`.
-local function move_list(from, to)
-  local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
-  if amount > 4 * before then
-    for _ = 1, before do redis.call('LMOVE', to, from, 'RIGHT', 'LEFT') end
-    return redis.call('RENAME', from, to)
-  end
-  for first = 0, amount - 1, 2000 do
-    redis.call('RPUSH', to, unpack(redis.call('LRANGE', from, first, first + 1999)))
-  end
-end
-
 -- Returns the ids, in a row, of staged tasks with an edge to a task.
-local function staged_parents_of(child)
-  local found = {}
-  for _, id in ipairs(redis.call('LRANGE', KEYS[1] .. 'flow:' .. staged .. ':ids', 0, -1)) do
+local function staged_parents_of(child, amount)
+  local found, ids = {}, redis.call('LRANGE', KEYS[1] .. 'flow:' .. staged .. ':ids', 0, -1)
+  if amount == #ids then return table.concat(ids) end -- all of them, as in a map
+  for _, id in ipairs(ids) do
     for _, edge in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. id, 0, -1)) do
       if string.sub(edge, 1, 22) == child then found[#found + 1] = id end
     end
@@ -302,16 +319,16 @@ local function merge_staged(joins)
   local amount, started = redis.call('LLEN', key .. ':ids'), redis.call('LLEN', roots)
   for _, join in ipairs(joins) do
     count_more(join.child, join.amount)
-    add_unneeded(join.child, function() return staged_parents_of(join.child) end)
+    add_unneeded(join.child, function() return staged_parents_of(join.child, join.amount) end)
   end
   move_list(key .. ':ids', flow_key .. ':ids')
-  move_list(key .. ':graph', flow_key .. ':graph')
+  for page = 0, redis.call('LLEN', key .. ':graph') - 1 do redis.call('RPUSH', flow_key .. ':graph', '@' .. staged .. page) end
   move_list(KEYS[1] .. 'children:' .. staged, roots)
   redis.call('HINCRBY', flow_key, 'total', amount)
   redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or amount)
   add_callbacks(flow_key, redis.call('HGET', key, 'callbacks') or '')
   redis.call('HSET', flow_key, 'g:' .. staged, amount)
-  redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. staged)
+  redis.call('UNLINK', key)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', staged)
   redis.call('SREM', KEYS[1] .. 'flows:staged', staged)
   -- the flow's edges are being fired just now, which will include the new ones
@@ -357,11 +374,10 @@ local function add_all()
   end
   local all_pending, edges_at = read_pending_parents(needs_at)
   local requested, joins_at = read_edges(edges_at)
-  for _, edge in ipairs(staged ~= '' and requested or {}) do
-    if edge.n ~= '?' then is_new[edge.child] = true end
-  end
-  local joins, invalid = read_joins(joins_at)
+  local joins, invalid, lists_at = read_joins(joins_at)
   if invalid then return invalid end
+  local lists = read_staged_lists(lists_at, requested, #requested + #joins > 0)
+  if not lists then return { 'gap' } end
   local edges, wrong = new_edges(requested)
   if wrong then return wrong end
   local path = find_cycle(edges, joins)
@@ -380,10 +396,10 @@ local function add_all()
       name = redis.call('HGET', flow_key, 'name') or '-' },
       tostring(added))
   end
-  local at_once = write_edges(edges)
+  local at_once = write_edges(edges, lists)
   if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
   if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
-  for _, last in ipairs(is_retrying and {} or at_once.paged) do get_flows().fire_last(last[1], last[2]) end
+  for _, late in ipairs(is_retrying and {} or at_once.paged) do get_flows().fire_late(late[1], late[2]) end
   keep_parents(edges)
   return { 'ok' }
 end

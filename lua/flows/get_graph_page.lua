@@ -16,6 +16,8 @@ Returns  {pages, graph, status, spec, outcome, ...}
 local key = KEYS[1] .. 'flow:' .. ARGV[1] .. ':graph'
 local reply = { redis.call('LLEN', key) }
 local graph = redis.call('LINDEX', key, ARGV[2])
+local staged, page = string.match(graph or '', '^@(' .. string.rep('.', 22) .. ')(%d+)$') -- staged pages are not copied
+if staged then graph = redis.call('LINDEX', KEYS[1] .. 'flow:' .. staged .. ':graph', page) or '' end
 if not graph then return reply end
 reply[2] = graph
 local keys = {}

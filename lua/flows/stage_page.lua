@@ -1,5 +1,5 @@
 --[[
-flows/stage_page: stores a page of a new flow, about 100 steps; flows/start starts it.
+flows/stage_page: stores a page of a new flow, up to 100 steps and about 400 edges; flows/start starts it.
 
 It also stages steps for a running flow when they are more than a page: under an id of their own, as if that were a
 flow. flows/add_tasks then adds all of them at once.
@@ -7,14 +7,14 @@ flow. flows/add_tasks then adds all of them at once.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id
-ARGV[2]  passed    how many steps the pages before this one had
+ARGV[2]  passed    how many pages came before this one
 ARGV[3]  force     "!" also while the fleet is read-only, else ""
 ARGV[4]  into      "" or the flow that these steps will be added to; their specs name that one
 ARGV[5]  graph     JSON for those who look at the flow later: {"nodes":[[id,key,name,queue,kind],...],
                    "edges":[[from,to,on,policy,condition text or null],...]}
 ARGV[6...]         steps, pending parents and lists of edges, see lib/add_flow_tasks; a step whose parent is the flow
-                   waits for nothing else; each list comes in the page of the first step that it names, or later;
-                   an edge into an existing task of the running flow ends with "?"
+                   waits for nothing else; a list comes in the page of its parent or later, and the last page has a step;
+                   an edge into an existing task of the running flow ends with "?", and so does a parent in that flow
 
 Returns  "ok"      also when the page, or the whole flow, was there already
          "gap"     an earlier page is missing; it may have been deleted, because the flow was not started
@@ -32,7 +32,7 @@ Limits of queues do not count here: a flow is accepted as a whole, or not at all
 --- @include lib/read_only
 --- @include lib/add_flow_tasks
 local UNLAUNCHED_MS = 3600000
-local flow, steps_before = ARGV[1], tonumber(ARGV[2])
+local flow, pages_before = ARGV[1], tonumber(ARGV[2])
 local into, initial_state = ARGV[4], ARGV[4] == '' and 'building' or 'staged'
 local key = KEYS[1] .. 'flow:' .. flow
 local state = redis.call('HGET', key, 'state')
@@ -41,9 +41,9 @@ if state and state ~= initial_state then return 'ok' end
 if into ~= '' and redis.call('HEXISTS', KEYS[1] .. 'flow:' .. into, 'g:' .. flow) == 1 then return 'ok' end
 local refused = ARGV[3] == '' and read_only_error()
 if refused then return refused end
-local steps_staged = redis.call('LLEN', key .. ':ids')
-if steps_staged > steps_before then return 'ok' end
-if steps_staged < steps_before then return 'gap' end
+local pages_staged = redis.call('LLEN', key .. ':graph')
+if pages_staged > pages_before then return 'ok' end
+if pages_staged < pages_before then return 'gap' end
 local steps, at = read_steps(6)
 if not write_steps(steps) then return 'taken' end
 local ids = {}
@@ -55,7 +55,9 @@ all_pending, at = read_pending_parents(at)
 for _, pending in ipairs(all_pending) do write_pending_parents(pending) end
 for _, list in ipairs(read_edge_lists(at)) do
   if into ~= '' then complete_edges(list) end
-  write_edge_list(list)
+  local waiting_key = string.sub(list.parent, -1) == '?' and staged_edges_key(flow, string.sub(list.parent, 1, -2))
+  write_edge_list(list, waiting_key or KEYS[1] .. 'children:' .. list.parent)
+  if waiting_key then redis.call('PEXPIRE', waiting_key, UNLAUNCHED_MS) end
 end
 redis.call('RPUSH', key .. ':graph', ARGV[5])
 if not state then

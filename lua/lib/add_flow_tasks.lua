@@ -131,8 +131,13 @@ local function complete_edges(list)
   end
 end
 
-local function write_edge_list(list)
+-- Edges from a task of a running flow to staged steps wait in this LIST until flows/add_tasks adds the steps.
+local function staged_edges_key(staged, parent)
+  return KEYS[1] .. 'staged-edges:' .. staged .. ':' .. parent
+end
+
+local function write_edge_list(list, key)
   for first = list.first, list.last, 2000 do
-    redis.call('RPUSH', KEYS[1] .. 'children:' .. list.parent, unpack(ARGV, first, math.min(first + 1999, list.last)))
+    redis.call('RPUSH', key, unpack(ARGV, first, math.min(first + 1999, list.last)))
   end
 end

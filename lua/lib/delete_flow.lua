@@ -19,11 +19,20 @@ local function delete_flow_page(flow, limit)
   local ids = redis.call('LRANGE', key .. ':ids', -limit, -1)
   -- from now on it needs its tasks no more, and starting or retrying it is refused
   if state then redis.call('HSET', key, 'state', 'swept') end
-  for _, id in ipairs(ids) do get_retention().delete(id, { left_flow = true }) end
+  local BYTES_MAX, deleted, bytes = 2 ^ 20, 0, 0 -- Redis frees a large string at once
+  while deleted < #ids and not (state and bytes >= BYTES_MAX) do
+    local id = ids[#ids - deleted]
+    for _, name in ipairs({ 'p:', 'o:' }) do bytes = bytes + (tonumber(redis.pcall('STRLEN', KEYS[1] .. name .. id)) or 0) end
+    get_retention().delete(id, { left_flow = true })
+    deleted = deleted + 1
+  end
   flush_changes()
-  if state and #ids == limit then
-    redis.call('LTRIM', key .. ':ids', 0, -limit - 1)
-    return 'more', #ids
+  if state and (#ids == limit or deleted < #ids) then
+    redis.call('LTRIM', key .. ':ids', 0, -deleted - 1)
+    return 'more', deleted
+  end
+  for _, field in ipairs(redis.call('HKEYS', key)) do
+    if string.find(field, '^g:') then redis.call('UNLINK', KEYS[1] .. 'flow:' .. string.sub(field, 3) .. ':graph') end
   end
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. flow)
   redis.call('ZREM', KEYS[1] .. 'flows', flow)

@@ -9,6 +9,7 @@ Members of ZSET due, scored in milliseconds:
   h<id>     it loses the limit slots that it kept for a restart
   g<id>     its permit is checked, see lib/shared_limits
   o<id>     it asks other shards again for the tasks that it waits for, see lib/remote_waits
+  w<id><id> a long search for a cycle goes on, see lib/cycle
   l<slot>   tasks that wait for a limit may run
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
@@ -92,6 +93,13 @@ local function run_due()
       get_limits().shared().check_permit(id)
     elseif kind == 'o' then
       get_waits().check_remote(id, task)
+    elseif kind == 'w' then
+      local waits = get_waits()
+      local path = waits.continue_long_search(string.sub(member, 2), task and task.state == 'p', waits.probe_sender)
+      if path then
+        remove_from_backlog(task)
+        end_task(task, 'f', cjson.encode(waits.cycle_error(path)), 'dependency-cycle')
+      end
     elseif kind == 'c' then
       cancel_unneeded(id)
     elseif kind == 'r' then

@@ -4,8 +4,10 @@ lib/propagate_completion: tells the end of a task to the tasks that wait for it,
 lib/finalize_task collects ended tasks that have children or a flow, and `propagate_completions()` does the rest:
 it fires edges (lib/edge_rules), releases children, ends those that shall not run, and updates the flow's counters. It
 works in rounds and never recursively. When lib/follow_up_budget is used up, the due member e<id> continues at once,
-and HASH edge-progress stores how far it had come: "<edges done> <status>". The status is a capital for a failure: its
-flow does not end before it is known whether that was handled, and counts it in the field undecided.
+and HASH edge-progress stores how far it had come: "<edges done> <status><verdicts>". The status is a capital for a failure:
+its flow does not end before it is known whether that was handled, and counts it in the field undecided.
+Status l is for edges that were added to children:<id> after the end of a step was propagated. They change no counter of
+the flow; if the step was requeued, they wait for its next end.
 
 Every script that ends tasks calls `flush_changes()` last, or `propagate_completions()` before it claims tasks.
 
@@ -78,14 +80,15 @@ local function make_flows()
 
   -- Adds some edges of a parent to `edges`. Returns whether that were all.
   local function take_edges(parent, edges)
-    local sources = parent.task and edge_sources_of(parent.task, {}) or { KEYS[1] .. 'children:' .. parent.id }
+    local sources = parent.task and not parent.late and edge_sources_of(parent.task, {})
+      or { KEYS[1] .. 'children:' .. (parent.late or parent.id) }
     if #sources == 0 then return true end
     local texts, more = read_page(sources, parent.edges_done, math.ceil(work_left))
     for _, text in ipairs(texts) do
       if work_left <= 0 then return false end -- conditions have used it up
       local edge = resolver.parse_edge(text, parent)
       parent.edges_done, work_left = parent.edges_done + 1, work_left - 1
-      edges[#edges + 1] = edge
+      if not (parent.late and string.sub(text, 23) == 'aw') then edges[#edges + 1] = edge end -- see resume_new_waiters
       -- neither an edge for failures nor one that was removed decides about a cancelled step
       if parent.ended == 'c' and (edge.on == 's' or edge.on == 'a' and edge.policy ~= 'i') then
         parent.is_passed_on = true
@@ -95,14 +98,15 @@ local function make_flows()
   end
 
   local function continue_later(parent)
-    local status = parent.is_handled and 't' or parent.is_passed_on and 'p' or 'n'
+    local id = parent.late or parent.id
+    local status = parent.late and 'l' or parent.is_handled and 't' or parent.is_passed_on and 'p' or 'n'
     if not parent.resumed and (parent.failed or parent.ended == 'c') then
       parent.is_undecided = true
       count_for_flow(parent.flow, 'undecided', 1)
     end
     if parent.is_undecided then status = string.upper(status) end
-    redis.call('HSET', KEYS[1] .. 'edge-progress', parent.id, parent.edges_done .. ' ' .. status)
-    redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. parent.id)
+    redis.call('HSET', KEYS[1] .. 'edge-progress', id, parent.edges_done .. ' ' .. status .. (parent.verdicts or ''))
+    redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. id)
     if parent.task then
       get_retention().review(parent.id)
       return wake_workers(parent.task.queue, ready_list_of(parent.task), 1)
@@ -128,10 +132,11 @@ local function make_flows()
 
   -- To be called when every edge of a parent has been fired.
   local function finish_parent(parent)
-    if parent.resumed then redis.call('HDEL', KEYS[1] .. 'edge-progress', parent.id) end
+    if parent.resumed then redis.call('HDEL', KEYS[1] .. 'edge-progress', parent.late or parent.id) end
     local task = parent.task
     if not task then return end
-    if parent.resumed then get_retention().review(task.id) end
+    if parent.resumed then get_retention().review(parent.late or task.id) end
+    if parent.late then return end
     if parent.is_undecided then
       count_for_flow(parent.flow, 'undecided', -1)
       count_for_flow(parent.flow, 'left', 0)
@@ -321,6 +326,7 @@ local function make_flows()
         local parent = not task.ended_again and parent_from(task)
         if not parent then
           resume_new_waiters(task.id)
+          redis.call('ZADD', KEYS[1] .. 'due', 'XX', now, 'e' .. task.id)
         elseif string.find(task.flags, 'v', 1, true) and option(task, 'E') then
           flows.retry(parent.flow).reset_callback(load_record(task.id), '')
           count_for_flow(parent.flow, 'left', 0)
@@ -361,21 +367,34 @@ local function make_flows()
     end
   end
 
+  -- Returns the task that counts for a parent: itself, or the last of its alternatives that took over.
+  function flows.last_of(task)
+    for _ = 1, 100 do
+      local id = task.state ~= 's' and option(task, 'k')
+      local other = id and load_record(id)
+      if not other or not string.find(other.flags, 'v', 1, true) then break end
+      task = other
+    end
+    return task
+  end
+
   -- The due member e<id> was reached: a parent, or a flow that was started, has more edges. task: nil for a flow.
   function flows.resume(id, task)
     local place = redis.call('HGET', KEYS[1] .. 'edge-progress', id)
     if not place then return nil end
-    local edges_done, status = string.match(place, '^(%d+) (.)$')
+    local edges_done, status, verdicts = string.match(place, '^(%d+) (.)(.*)$')
     if not edges_done then return nil end
-    local parent = task and parent_from(task) or { id = id, ended = 's', flow = id }
+    local late = task and status == 'l' and id
+    local parent = task and parent_from(late and flows.last_of(task) or task) or { id = id, ended = 's', flow = id }
     -- a retry has reset the counters of the flow; it removes the progress and its due member when it reaches the task
-    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. parent.flow, 'state') == 'retrying' then
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. parent.flow, 'state') == 'retrying'
+      or late and not string.find('sfc', parent.task.state, 1, true) then
       redis.call('ZADD', KEYS[1] .. 'due', now + 1000, 'e' .. id)
       return nil
     end
-    parent.edges_done, parent.resumed = tonumber(edges_done), true
+    parent.edges_done, parent.resumed, parent.late = tonumber(edges_done), true, late
     parent.is_handled, parent.is_passed_on = string.lower(status) == 't', string.lower(status) == 'p'
-    parent.is_undecided = status ~= string.lower(status)
+    parent.is_undecided, parent.verdicts = status ~= string.lower(status), verdicts
     return parent
   end
 
@@ -421,14 +440,10 @@ local function make_flows()
 
   flows.ending_of = resolver.ending_of
 
-  -- Fires the last edges of a step that has succeeded, as far as this call may.
-  function flows.fire_last(task, amount)
-    local parent = parent_from(task)
-    for _, source in ipairs(edge_sources_of(task, {})) do
-      parent.edges_done = parent.edges_done + (type(source) == 'string' and redis.call('LLEN', source) or #source)
-    end
-    parent.edges_done, parent.resumed = parent.edges_done - amount, true
-    flows.propagate({ parent })
+  -- Fires the edges in the list of a step after the first `edges_done`, as far as this call may; see status l.
+  function flows.fire_late(task, edges_done)
+    redis.call('HSET', KEYS[1] .. 'edge-progress', task.id, edges_done .. ' l')
+    flows.propagate({ flows.resume(task.id, task) })
   end
 
   -- New tasks: those in `free` wait for nothing; `ended`: edges from tasks that have ended, {task, text}.

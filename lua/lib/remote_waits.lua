@@ -48,6 +48,10 @@ end
 -- space; the last is where it began.
 function waits.probe_sender(behind, search)
   return function(child, path)
-    send_to_shard(child, 'probe', child, table.concat(path, ' ') .. behind, search or string.format('%.0f', now_us))
+    search = search or string.format('%.0f', now_us)
+    if not child then return begin_long_search(path[1], behind, search) end
+    send_to_shard(child, 'probe', child, table.concat(path, ' ') .. behind, search)
   end
 end
+
+waits.continue_long_search = continue_long_search

@@ -20,7 +20,7 @@ local function repair_due(member)
     return
   end
   if slot and redis.call('EXISTS', KEYS[1] .. 'limit-remote:' .. slot) == 1 then return end
-  if string.find(member, '^[go]') then return end -- about a task of another shard; it ends by itself
+  if string.find(member, '^[gow]') then return end -- about a task of another shard, or a search; it ends by itself
   local task = load_record(string.sub(member, -22))
   local limit = #member > 22
   local alive = task and not string.find('sfc', task.state, 1, true)

@@ -13,6 +13,19 @@ local function make_edge_resolver(count_for_flow)
   local records, pushed, due, delayed_queues = {}, {}, {}, {}
   local resolver = { ending_of = ending_of }
 
+  -- A large result is not read again for the next page of edges: parent.verdicts has "<digest of a condition><+ or ->".
+  local function holds_for(tree, parent)
+    local VERDICTS_MAX, digest = 10, string.sub(redis.sha1hex(tree), 1, 20)
+    local known = string.match(parent.verdicts or '', digest .. '([+-])')
+    if known then return known == '+' end
+    if string.sub(parent.outcome or '', 1, 1) == '@' then -- see lib/outcome
+      parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
+    end
+    local holds = condition_holds(tree, parent.outcome)
+    parent.verdicts = string.sub((parent.verdicts or '') .. digest .. (holds and '+' or '-'), -21 * VERDICTS_MAX)
+    return holds
+  end
+
   -- Also evaluates the edge's condition, so that the caller sees its cost before it takes the next edge.
   function resolver.parse_edge(text, parent)
     local child, on, policy = string.sub(text, 1, 22), string.sub(text, 23, 23), string.sub(text, 24, 24)
@@ -20,10 +33,7 @@ local function make_edge_resolver(count_for_flow)
     local effect = effect_of(parent.ended, on, policy)
     if effect == 'met' and n ~= '' and n ~= '0' and (on ~= 's' or parent.ended == 's') then
       local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. child, 'c' .. n)
-      if tree and string.sub(parent.outcome or '', 1, 1) == '@' then -- see lib/outcome
-        parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
-      end
-      if tree and not condition_holds(tree, parent.outcome) then effect = 'neutral' end
+      if tree and not holds_for(tree, parent) then effect = 'neutral' end
     end
     return { child = child, on = on, policy = policy, n = n, early = early == '!', parent = parent, effect = effect }
   end

@@ -17,6 +17,7 @@ the result ends it; if nothing comes within its option y, it fails. What resumes
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
 --- @include lib/checkpoints
+--- @include lib/follow_up_budget
 --- @include lib/outbox
 
 local function make_waits()

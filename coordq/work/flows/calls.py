@@ -24,11 +24,9 @@ def stage_pages(plan: FlowPlan, *, force: bool = False) -> Iterator[Call[None]]:
 
     Each call may be repeated. The replies raise FlowNotFound, DuplicateTask.
     """
-    offset = 0
-    for page in FlowEncoder(plan):
-        args = (plan.id, offset, "!" if force else "", "", *page)
+    for number, page in enumerate(FlowEncoder(plan)):
+        args = (plan.id, number, "!" if force else "", "", *page)
         yield Call("flows/stage_page", plan.shard, args, lambda reply: _check_reply(reply, plan))
-        offset += int(page[1])
 
 
 def start(plan: FlowPlan, *, mailbox: str = "", force: bool = False) -> Call[None]:
@@ -76,7 +74,8 @@ def add_tasks(
     Conflict (for a child that has started) and Refused (dependency-cycle).
     """
     staging_id = ""
-    if len(steps) > SMALL_PAGE or sum(len(step.args) for step in steps[1:]) > PAGE_BYTES_MAX:
+    parts = len(steps) + sum(len(step.parents) for step in steps[1:])
+    if parts > SMALL_PAGE or sum(len(step.args) for step in steps[1:]) > PAGE_BYTES_MAX:
         staging = StagedAddition(flow_id, steps, edges)
         yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
         staging_id = staging.id
@@ -90,13 +89,11 @@ def add_tasks(
 
 
 def _stage_pages(staging: StagedAddition, flow_id: str, force: str) -> Iterator[Call[None]]:
-    offset = 0
-    for page in staging.pages:
-        args = (staging.id, offset, force, flow_id, *page)
+    for number, page in enumerate(staging.pages):
+        args = (staging.id, number, force, flow_id, *page)
         yield Call(
             "flows/stage_page", shard_of(flow_id), args, lambda reply: _check_staged(reply, flow_id)
         )
-        offset += int(page[1])
 
 
 def _check_staged(reply: Any, flow_id: str) -> None:
@@ -205,7 +202,7 @@ def cancel(
     flow_id: str,
     *,
     offset: int = 0,
-    limit: int = SMALL_PAGE,
+    limit: int = SMALL_PAGE // 2,
     reason: str = "its flow was cancelled",
 ) -> Call[PageResult]:
     """Cancel a page of the tasks of a flow; repeat it until there are no more.
@@ -233,7 +230,7 @@ def cancel(
     return Call("flows/cancel", shard_of(flow_id), args, read)
 
 
-def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE) -> Call[PageResult]:
+def retry(flow_id: str, *, retry_id: str, limit: int = SMALL_PAGE // 2) -> Call[PageResult]:
     """Retry a page of the tasks that did not succeed; repeat it until there are no more.
 
     retry_id: a new id, the same for all calls of one retry. The reply raises

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -20,8 +21,8 @@ PAGE_STEPS_MAX: Final = 100
 """Steps in one call."""
 PAGE_BYTES_MAX: Final = 128 * 1024
 """A page ends when its arguments and edges reach this size."""
-EDGE_BYTES: Final = 100
-"""Estimated size of an edge."""
+EDGE_BYTES: Final = 300
+"""What an edge counts as, so that a page has at most about 400."""
 SPEC_EDGES_MAX: Final = 8
 """Edges in the spec of a task. If it has more children, all edges are in a list."""
 _ON: Final = {"success": "s", "failure": "f", "always": "a"}
@@ -29,6 +30,8 @@ _POLICY: Final = {"fail": "f", "skip": "s", "continue": "c", "ignore": "i"}
 _WAITS: Final = {"task": "", "approval": "a", "timer": "t"}
 ROOT: Final = "af"
 """An edge that is always met. It makes steps without parents wait for the start of the flow."""
+_Edge = tuple[str, Edge, str]
+"""A child, an edge into it, and its encoded form."""
 
 
 def edge_text(child: str, edge: Edge, counted: str = "") -> str:
@@ -48,30 +51,29 @@ def edges_into(step: PlannedStep, *, counted: bool = False) -> Iterator[tuple[st
     if has_single_edge(step) and not counted:
         yield step.parents[0].parent, edge_text(step.id, step.parents[0])
         return
-    conditions = 0
+    numbers: dict[str, int] = {}  # equal conditions are stored once
     for edge in step.parents:
-        conditions += edge.condition is not None
-        number = f"{conditions if edge.condition is not None else 0}{'!' if step.early else ''}"
+        at = numbers.setdefault(edge.condition.text, len(numbers) + 1) if edge.condition else 0
+        number = f"{at}{'!' if step.early else ''}"
         yield edge.parent, edge_text(step.id, edge, number)
 
 
 def encode_need(step: PlannedStep) -> list[Argument]:
     """The conditions under which a step with several parents starts."""
     losers = "".join(edge.parent for edge in step.parents) if step.cancel_losers else ""
-    conditions = [edge.condition.encode() for edge in step.parents if edge.condition is not None]
+    conditions = {edge.condition.text: edge.condition for edge in step.parents if edge.condition}
     return [
         step.id,
         len(step.parents),
         step.need,
         losers or int(step.early),
         len(conditions),
-        *conditions,
+        *(condition.encode() for condition in conditions.values()),
     ]
 
 
-def encode_graph(steps: Sequence[PlannedStep], links: Sequence[tuple[str, Edge]] = ()) -> str:
-    """The graph as people see it. links: edges into tasks that exist already."""
-    edges = [(step.id, edge) for step in steps for edge in step.parents]
+def encode_graph(steps: Sequence[PlannedStep], edges: Sequence[tuple[str, Edge]]) -> str:
+    """The graph as people see it. edges: each with its child."""
     return json.dumps(
         {
             "nodes": [
@@ -80,7 +82,7 @@ def encode_graph(steps: Sequence[PlannedStep], links: Sequence[tuple[str, Edge]]
             ],
             "edges": [
                 [edge.parent, child, edge.on, edge.policy, edge.condition and edge.condition.text]
-                for child, edge in (*edges, *links)
+                for child, edge in edges
             ],
         },
         separators=(",", ":"),
@@ -108,8 +110,12 @@ def encode_spec(
     return step.template.line_with_trace() + given
 
 
-def _size_of(step: PlannedStep) -> int:
-    return len(step.args) + len(step.template.spec_line) + EDGE_BYTES * len(step.parents)
+def _size_of(part: PlannedStep | _Edge) -> int:
+    if isinstance(part, PlannedStep):
+        return max(
+            len(part.args) + len(part.template.spec_line), PAGE_BYTES_MAX // PAGE_STEPS_MAX + 1
+        )
+    return EDGE_BYTES + (len(part[1].condition.text) if part[1].condition else 0)
 
 
 class FlowEncoder:
@@ -118,7 +124,7 @@ class FlowEncoder:
     into: the id of an existing flow that the steps are added to, or "".
     joins: edges without conditions from these steps to tasks of that flow, each with its child.
 
-    Edges from tasks of that flow to these steps are left out.
+    The edges into a step come before it, so that they can fill several pages.
     """
 
     def __init__(
@@ -138,11 +144,22 @@ class FlowEncoder:
 
     def __iter__(self) -> Iterator[tuple[Argument, ...]]:
         """The arguments of each call of flows/stage_page, without the first four."""
-        return map(self._page, chunks(self.plan.steps, PAGE_STEPS_MAX, _size_of, PAGE_BYTES_MAX))
+        return map(self._page, chunks(self._parts(), size_of=_size_of, bytes_max=PAGE_BYTES_MAX))
 
-    def _page(self, steps: Sequence[PlannedStep]) -> tuple[Argument, ...]:
+    def _parts(self) -> Iterator[PlannedStep | _Edge]:
+        for step in self.plan.steps:
+            texts = dict(enumerate(text for _, text in edges_into(step)))  # none for a callback
+            yield from ((step.id, edge, texts.get(at, "")) for at, edge in enumerate(step.parents))
+            yield step
+
+    def _page(self, parts: Sequence[PlannedStep | _Edge]) -> tuple[Argument, ...]:
+        steps = [part for part in parts if isinstance(part, PlannedStep)]
+        into = [part for part in parts if isinstance(part, tuple)]
         joins = [join for step in steps for join in self._joins.get(step.id, ())]
-        args: list[Argument] = [encode_graph(steps, joins), len(steps)]
+        args: list[Argument] = [
+            encode_graph(steps, [*(one[:2] for one in into), *joins]),
+            len(steps),
+        ]
         needs: list[Argument] = []
         counted = 0
         for step in steps:
@@ -157,17 +174,19 @@ class FlowEncoder:
             if not single:
                 counted += 1
                 needs += encode_need(step)
-        return (*args, counted, *needs, *encode_lists(self._lists(steps)))
+        return (*args, counted, *needs, *encode_lists(self._lists(steps, into)))
 
-    def _lists(self, steps: Sequence[PlannedStep]) -> Mapping[str, Sequence[str]]:
-        """The edges into these steps that are not in the spec of a parent."""
+    def _lists(self, steps: list[PlannedStep], into: list[_Edge]) -> Mapping[str, Sequence[str]]:
+        """The edges of a page that are not in the spec of a parent."""
         lists: dict[str, list[str]] = {}
+        for _, edge, text in into:
+            if text and edge.parent not in self._children:
+                lists.setdefault(f"{edge.parent}?", []).append(text)
+            elif text and self._has_edge_list(edge.parent):
+                lists.setdefault(edge.parent, []).append(text)
         for step in steps:
             if not step.parents and not step.is_fallback and not step.callback_on:
                 lists.setdefault(self.plan.id, []).append(f"{step.id}{ROOT}")
-            for parent, text in edges_into(step):
-                if self._has_edge_list(parent):
-                    lists.setdefault(parent, []).append(text)
             for child, edge in self._joins.get(step.id, ()):
                 lists.setdefault(step.id, []).append(edge_text(child, edge, "0?"))
         return lists
@@ -190,7 +209,8 @@ def encode_addition(
     flow: str, steps: Sequence[PlannedStep], edges: Sequence[tuple[str, Edge]]
 ) -> tuple[Argument, ...]:
     """The arguments of flows/add_tasks, without the first five. edges: each with its child."""
-    args: list[Argument] = [encode_graph(steps, edges), len(steps)]
+    into = [(step.id, edge) for step in steps for edge in step.parents]
+    args: list[Argument] = [encode_graph(steps, [*into, *edges]), len(steps)]
     fallback_of = {step.fallback: step.id for step in steps if step.fallback}
     needs: list[Argument] = []
     new: list[Argument] = []
@@ -232,13 +252,9 @@ class StagedAddition:
 
     def arguments(self) -> tuple[Argument, ...]:
         """The arguments of the final flows/add_tasks, without the first five."""
-        new: list[Argument] = []
-        for step in self.steps:
-            for parent, text in edges_into(step):
-                if parent not in self._ids:
-                    new += (parent, step.id, text[22:24], text[24:], "")
-        new += _links(self._links)
         graph = encode_graph((), self._links) if self._links else ""
-        amounts = Counter(child for child, _ in self._joins)
-        joins = [word for pair in amounts.items() for word in pair]
-        return (graph, 0, 0, len(new) // 5, *new, len(joins) // 2, *joins)
+        children = Counter(child for child, _ in self._joins)
+        parents = (parent for step in self.steps for parent, _ in edges_into(step))
+        existing = Counter(parent for parent in parents if parent not in self._ids)
+        counts = [[len(one), *chain(*one.items())] for one in (children, existing)]
+        return (graph, 0, 0, len(self._links), *_links(self._links), *chain(*counts))

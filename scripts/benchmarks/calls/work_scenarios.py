@@ -11,7 +11,7 @@ from typing import Any
 import coordq
 from benchmarks.calls.world import HOUR_S, World, agent, scenario, together, with_values
 from coordq.engine.call import SMALL_PAGE, Call
-from coordq.errors import QueueFull
+from coordq.errors import FlowFailed, QueueFull
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.tasks.audit import calls as audit
@@ -40,6 +40,12 @@ async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -
     await ctx.wait_approval("go", proposal=value[:250_000])
     await ctx.wait_signal(ctx.queue)
     await ctx.checkpoint(value)
+
+
+@durable.task
+async def wait_for_last(ctx: coordq.Context[Any]) -> None:
+    """Closes a cycle."""
+    await ctx.wait_for([(await ctx.client.flows.get(ctx.flow_id or "")).steps[-1].id])
 
 
 @with_values
@@ -240,6 +246,50 @@ async def flows(w: World) -> None:
     await w.client.flows.progress(handle.id)
     await handle.retry()
     await handle.cancel()
+    await w.client.flows.delete(handle.id)
+
+
+@scenario
+async def growing_flow(w: World) -> None:
+    """Many steps are added at once: after running, failed and requeued steps, and by a map."""
+    flow, width = coordq.Flow(w.name, queue=w.name), w.sizes.steps
+    flow.approval("open")
+    flow.task("fail")
+    items = flow.task("echo", {"value": list(range(width))}, key="items")
+    flow.task("other", after=flow.map("other", items, into="value", key="mapped"), key="join")
+    handle = await w.client.flows.run(flow)
+    await w.work()
+    for after in ("open", "fail", "items"):
+        added = coordq.Flow("added", queue=w.name)
+        added.map("other", list(range(width)), into="value", key=f"after-{after}")
+        await w.client.flows.add_tasks(handle.id, added, after=after)
+    await handle.cancel()
+    await w.client.flows.delete(handle.id)
+
+
+@with_values
+async def conditions(w: World) -> None:
+    """Conditions on a result that consists of many small values."""
+    flow, rows = coordq.Flow(w.name, queue=w.name), range(len(w.value()) // 30)
+    first = flow.task("echo", {"value": [{"id": at, "name": f"n{at}"} for at in rows]})
+    for at in range(w.sizes.batch):
+        flow.task("echo", key=f"s{at}", after=first, when="len(result) == 0")
+    handle = await w.client.flows.run(flow)
+    await w.work()
+    await w.client.flows.delete(handle.id)
+
+
+@scenario
+async def cycle_search(w: World) -> None:
+    """A step waits for one that comes after it, with many waiting steps between them."""
+    flow = coordq.Flow(w.name, queue=w.name)
+    first = flow.task("wait_for_last")
+    wide = [flow.task("other", key=f"s{at}", after=first) for at in range(w.sizes.steps)]
+    flow.task("other", key="last", after=wide)
+    handle = await w.client.flows.run(flow)
+    async with InProcessWorker(w.client, durable, queues=[w.name]):
+        with suppress(FlowFailed):
+            await handle.result()
     await w.client.flows.delete(handle.id)
 
 

@@ -239,3 +239,31 @@ def test_an_edge_that_is_added_while_a_fallback_releases_counts_once(flows: Flow
     flows.settle()
 
     assert flows.state(join) == "waiting"
+
+
+@pytest.mark.parametrize("amount", [1, 60])
+@pytest.mark.parametrize("how", ["succeeded", "failed"])
+def test_steps_added_after_a_requeued_step_wait_for_its_next_end(
+    flows: FlowClient, how: str, amount: int
+) -> None:
+    """Those that were told of its first end are not told again."""
+    parent, slow = step("parent"), step("slow")
+    old = step("old", after(parent, policy="continue"), slow)
+    submitted = flows.start(parent, slow, old)
+    held = flows.take()
+    flows.finish(held["parent"], "failed")
+    flows.shard.requeue(parent.id)
+    added = [step(f"n{n}", parent) for n in range(amount + 1)]
+
+    flows.add_tasks(submitted, *added[1:])
+    flows.add_tasks(submitted, added[0])
+    flows.end("parent", how=how)
+    flows.settle()
+
+    assert set(flows.states(*added)) == {"ready" if how == "succeeded" else "unmet"}
+    assert flows.state(old) == "waiting"
+    flows.end(*(each.key for each in added if how == "succeeded"))
+    flows.finish(held["slow"])
+    flows.end("old")
+    flows.settle()
+    assert flows.outcome(submitted) == how

@@ -1,0 +1,113 @@
+"""Large flows, additions and searches are divided into short calls."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from coordq.work.flows import calls
+from coordq.work.flows.status.calls import get_graph_page
+from tests.work.flows.flow_client import FlowClient, after, plan, step
+from tests.work.flows.test_staging import add_calls, run_all, run_ready
+from tests.work.handlers.waits.wait_helpers import suspend, wait
+from tests.work.shard_client import ShardClient
+
+
+@pytest.fixture
+def flows(shard: ShardClient) -> FlowClient:
+    """Flows on the shard of this test."""
+    return FlowClient(shard)
+
+
+def test_the_edges_of_a_wide_join_fill_several_pages(flows: FlowClient) -> None:
+    """Each page may be repeated, and equal conditions are stored once."""
+    parents = [step(f"p{n}") for n in range(600)]
+    join = step("join", *(after(one, when="n == 1") for one in parents))
+    submitted = plan(*parents, join)
+    staging = list(calls.stage_pages(submitted))
+
+    run_all(flows, [call for call in staging for _ in range(2)])
+
+    edges = [len(flows.run(get_graph_page(submitted.id, at)).edges) for at in range(len(staging))]
+    assert max(edges) < sum(edges) == 600
+    assert flows.shard.execute("HLEN", flows.shard.key(f"pending-parents:{join.id}")) == 3
+
+
+@pytest.mark.parametrize("how", ["open", "succeeded", "failed", "replaced"])
+def test_edges_from_existing_steps_are_staged(flows: FlowClient, how: str) -> None:
+    """The last call does not carry them, and a failure that was counted is not counted again."""
+    spare = step("spare", is_fallback=True)
+    parent = replace(step("parent"), fallback=spare.id if how == "replaced" else None)
+    others = [spare] if how == "replaced" else []
+    submitted = flows.start(step("holds"), parent, step("old", after(parent, "always")), *others)
+    held = flows.take()
+    if how != "open":
+        flows.finish(held["parent"], "succeeded" if how == "succeeded" else "failed")
+        run_ready(flows)
+    handled = flows.fields(submitted).get("handled")
+    added = [step(f"n{n}", after(parent, policy="continue")) for n in range(120)]
+    growth = add_calls(submitted, added)
+
+    run_all(flows, growth + growth)
+
+    assert len(growth[-1].args) < 20
+    if how == "open":
+        assert flows.take() == {}
+        flows.finish(held["parent"])
+    assert len(run_ready(flows)) == 120 + (how == "open")
+    flows.finish(held["holds"])
+    assert (flows.outcome(submitted), flows.fields(submitted).get("handled")) == (
+        "succeeded",
+        handled,
+    )
+    flows.delete(submitted)
+    assert not [key for key in flows.shard.keys_of_shard() if "staged" in key or "graph" in key]
+
+
+def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) -> None:
+    """Later pages of edges use the verdicts of the first, so they do not notice a planted change."""
+    first = step("first")
+    children = [step(f"c{n}", after(first, when=f"n == {n % 2}")) for n in range(120)]
+    flows.start(first, *children)
+    result = {"n": 1, "text": "x" * 3000}
+
+    flows.finish(flows.take()["first"], result=result)
+    flows.shard.execute("SET", flows.shard.key(f"o:{first.id}"), json.dumps(result | {"n": 0}))
+    flows.settle()
+
+    assert flows.states(*children) == ["skipped", "ready"] * 60
+
+
+def test_a_page_of_a_deletion_ends_after_a_megabyte(flows: FlowClient) -> None:
+    """Redis frees large strings in its main thread."""
+    steps = [step(f"s{n}", args=b'{"a":"%s"}' % (b"x" * 600_000)) for n in range(3)]
+    submitted = flows.start(*steps)
+    flows.cancel(submitted)
+
+    assert [flows.run(calls.delete(submitted.id)).more for _ in range(2)] == [True, False]
+    assert not [key for key in flows.shard.keys_of_shard() if ":p:" in key]
+
+
+@pytest.mark.parametrize("is_cycle", [True, False])
+@pytest.mark.parametrize("shape", ["wide", "deep"])
+def test_a_long_search_for_a_cycle_continues_in_later_calls(
+    flows: FlowClient, shape: str, *, is_cycle: bool
+) -> None:
+    """The task is suspended meanwhile, and fails only if there is a cycle."""
+    first, apart, between = step("first"), step("apart"), []
+    for n in range(250):
+        between.append(step(f"b{n}", between[-1] if between and shape == "deep" else first))
+    last = step("last", between[-1] if is_cycle else apart)
+    flows.start(first, apart, *between, last)
+
+    assert suspend(flows.shard, flows.take()["first"], wait("tasks", ids=(last.id,))) == "ok"
+    flows.settle()
+
+    task = flows.shard.task(first.id)
+    assert task.reason == ("dependency-cycle" if is_cycle else None)
+    if task.error:
+        assert task.error["path"][:3] == [first.id, last.id, between[-1].id]
+        assert task.error["path"][-1] == first.id
+    assert not [key for key in flows.shard.keys_of_shard() if "cycle-search" in key]
