@@ -80,7 +80,7 @@ def check_rights(ns: str, shard: int) -> Call[None]:
     return Call("engine/check_rights", shard, args, read)
 
 
-def denial(text: str, what: str, namespace: str) -> RedisAccessDenied:
+def access_denied(text: str, what: str, namespace: str) -> RedisAccessDenied:
     """The error for Redis's reply `text`, which denies `what`: a command or a script."""
     named = re.findall(r"run the '([^']+)'", text)
     if not named and "/" in what and (at := re.findall(r"@user_script: ?(\d+)", text)):

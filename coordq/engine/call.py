@@ -31,7 +31,7 @@ def blocking(seconds: float) -> str:
     return f"{max(seconds, BLOCK_MIN_S):.3f}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # not frozen, because that is slow to create
 class Call(Generic[T]):
     """A script call. It is safe to repeat, because every script is idempotent."""
 

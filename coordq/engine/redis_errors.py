@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeGuard
 
-from coordq.engine.acl import denial
+from coordq.engine.acl import access_denied
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import (
     CoordqError,
@@ -160,7 +160,7 @@ def _translate_redis_py(error: Exception, script: str, ns: str) -> Exception:
     if isinstance(error, denied) or str(error).startswith(LOGIN_REFUSED):
         return _login_refused(str(error))
     if isinstance(error, exceptions.NoPermissionError):
-        return denial(str(error), script, ns)
+        return access_denied(str(error), script, ns)
     if isinstance(error, exceptions.BusyLoadingError):
         return ConnectionLost(str(error), moved=False)
     lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.InvalidResponse
@@ -242,7 +242,7 @@ def _call_error(text: str, script: str, ns: str) -> Exception:
             "Use another namespace, or move that key away."
         )
     if text.startswith("NOPERM") or "ACL failure in script" in text or "user executing" in text:
-        return denial(text.removeprefix("NOPERM "), script, ns)
+        return access_denied(text.removeprefix("NOPERM "), script, ns)
     return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 
 

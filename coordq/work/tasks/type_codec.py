@@ -449,9 +449,9 @@ def dump_plain(value: Any) -> bytes:
     """Write a value without a hint. Raises ValueChanged if it holds a secret."""
     if value is None:
         return b"null"
-    from pydantic_core import to_json
+    import pydantic_core  # `from ... import` would cost more than the call
 
-    body = to_json(value, bytes_mode="base64", inf_nan_mode="constants")
+    body = pydantic_core.to_json(value, bytes_mode="base64", inf_nan_mode="constants")
     if body.find(_MASK) >= 0 and _holds_secret(value):
         raise ValueChanged((), MASKED)
     return body

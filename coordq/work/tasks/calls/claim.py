@@ -22,7 +22,7 @@ FIRST_CLAIM_VERSION: Final = 2
 """The version of a task that was ready when it was enqueued, and is claimed for the first time."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # not frozen, because that is slow to create
 class Claim:
     """A worker's right to run a task until its lease ends."""
 

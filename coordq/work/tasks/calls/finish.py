@@ -25,7 +25,7 @@ LETTERS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # not frozen, because that is slow to create
 class TaskOutcome:
     """How one run of a task ended."""
 

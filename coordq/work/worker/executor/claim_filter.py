@@ -76,7 +76,7 @@ class ClaimFilter:
         )
         self.routes = join_routes(self._tasks + self._requirements)
         queues, amount = len(self.weights), len(self._tasks) + len(self._requirements)
-        self.is_wide = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
+        self.is_large = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
 
     def routes_without(self, names: Collection[str]) -> str:
         """`routes`, without those of tasks with these names."""
@@ -90,7 +90,7 @@ class ClaimFilter:
         """The keys to block on while nothing is ready. A wide child has none: it reads events."""
         return [
             keys.marker(root, queue, route)
-            for queue in (() if self.is_wide else self.weights)
+            for queue in (() if self.is_large else self.weights)
             for route in (*self._routes_without(without), ANY_ROUTE)
         ]
 

@@ -34,9 +34,9 @@ class QueueWindow:
         self._sent: dict[str, dict[str, object]] = {}  # by claimant
         self._tried: dict[str, str] = {}  # the routes of the last claim, by queue
 
-    async def narrow(self, connection: DedicatedConnection, request: ClaimRequest) -> ClaimRequest:
+    async def select(self, connection: DedicatedConnection, request: ClaimRequest) -> ClaimRequest:
         """Return the request for the most preferred queues that may have tasks."""
-        if not self._filter.is_wide:
+        if not self._filter.is_large:
             return request
         async with self._lock:
             with suppress(CoordqError):  # outcomes must be committed all the same; `wait` raises it
@@ -44,13 +44,15 @@ class QueueWindow:
                     await self._sweep(connection, request.served)
                 await self._read(connection)
             size = min(QUEUES_MAX, PAIRS_MAX // max(1, len(self._routes)))
-            is_long = len(self._routes) > ROUTES_MAX
-            names = self._filter.order(self._candidates)[: 1 if is_long else size]
+            many_routes = len(self._routes) > ROUTES_MAX
+            names = self._filter.order(self._candidates)[: 1 if many_routes else size]
             self._sent[request.claimant] = {name: self._candidates[name] for name in names}
         routes = [one for one in request.served.split(" ", 2)[1:2] if one.startswith("#")]
         with suppress(CoordqError):
-            routes += await self._ready_routes(connection, names[0]) if is_long and names else []
-        served = join_routes(routes) if is_long else request.served
+            routes += (
+                await self._ready_routes(connection, names[0]) if many_routes and names else []
+            )
+        served = join_routes(routes) if many_routes else request.served
         return replace(request, queues=" ".join(names), served=served)
 
     def record_claim(self, request: ClaimRequest, claimed: ClaimResult) -> bool:

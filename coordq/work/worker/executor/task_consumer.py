@@ -169,7 +169,7 @@ class TaskConsumer:
             name,
             str(self._nonce),
             want,
-            "" if claim_filter.is_wide else claim_filter.queue_order,
+            "" if claim_filter.is_large else claim_filter.queue_order,
             claim_filter.routes_without(self._slots.saturated_names()),
             self._context.lease_ms,
         )
@@ -205,7 +205,7 @@ class TaskConsumer:
             return True
         self._calling = True
         try:
-            request = await self._window.narrow(connection, self._claim_request("a", reserved))
+            request = await self._window.select(connection, self._claim_request("a", reserved))
             claimed = await connection.run(claim(self.shard, request))
         finally:
             self._calling = False
@@ -222,7 +222,7 @@ class TaskConsumer:
     async def _has_more_to_try(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
         """Whether there are new routes, or queues with tasks, that the request did not name."""
         if claimed.routes_version == self._claim_filter.routes_version:
-            return self._claim_filter.is_wide and self._window.record_claim(request, claimed)
+            return self._claim_filter.is_large and self._window.record_claim(request, claimed)
         members = await scan_set(self._context.engine, self.shard, keys.routes(self._root))
         routes = (member.partition(" ")[2] for member in members)
         self._claim_filter.update_routes(routes, version=claimed.routes_version)
@@ -263,7 +263,7 @@ class TaskConsumer:
         saturated = self._slots.saturated_names()
         most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
         timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
-        if self._open and self._claim_filter.is_wide:
+        if self._open and self._claim_filter.is_large:
             await self._window.wait(connection, timeout_s)
         elif self._open:
             wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
@@ -358,7 +358,7 @@ class TaskConsumer:
         finished = request = None
         try:
             if want:
-                request = await self._window.narrow(connection, self._claim_request(suffix, want))
+                request = await self._window.select(connection, self._claim_request(suffix, want))
             if batch or want:
                 finished = await self._commit(connection, batch, request)
         finally:
