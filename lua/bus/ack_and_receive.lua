@@ -23,7 +23,7 @@ ARGV[6...]         settled messages, for one group and stream each:
          amount    how many ids of entries follow, 1 to 500
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
-Returns  {cursor} if settling has used up the budget of the call, else {"", batches, next_due_ms, more, missing}
+Returns  {cursor} if settling, or looking at many groups, has used up the budget, else {"", batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
                       header, body, and if the width is 4 "<expires_ms or nothing> <channel, if it was
                       requeued>". A stream that begins with e holds events, with the text of lib/event as body;
@@ -325,8 +325,8 @@ local function receive_all(all_groups)
 end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
-local function plan_next(groups)
-  local more, due = budget > 0 and 0 or 1, nil
+local function plan_next(groups, due)
+  local more = budget > 0 and 0 or 1
   for _, group in ipairs(groups) do
     if group.stale ~= false then refresh(group) end
     if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end
@@ -342,6 +342,22 @@ local function plan_next(groups)
   return due and math.max(0, math.floor(due - now)) or -1, more
 end
 
+local GROUPS_MAX, repeated, others = 40, repeat_reply(), {} -- others: see lib/select_groups
+local is_selecting, has_many = string.sub(cursor, 1, 1) == '{', select(2, string.gsub(group_names, ' ', '')) >= GROUPS_MAX
+if not repeated then
+  if not is_selecting then cursor = settle_all() end
+  if has_many and (is_selecting or cursor == '') then
+--- @include lib/select_groups
+    cursor, others = select_groups(cursor)
+  end
+  if cursor ~= '' then
+    write_channels()
+    write_counters()
+    return { cursor }
+  end
+elseif has_many then
+  group_names, others.more = '', true
+end
 local groups, missing, next_limits = {}, {}, string.gmatch(limits, '\n(%d+)([^\n]*)')
 for name in string.gmatch(group_names, '[^ ]+') do
   local settings, want, route_limits = get_group_settings(name), next_limits()
@@ -353,14 +369,7 @@ for name in string.gmatch(group_names, '[^ ]+') do
     missing[#missing + 1] = name
   end
 end
-local repeated = repeat_reply()
 if not repeated then
-  cursor = settle_all()
-  if cursor ~= '' then
-    write_channels()
-    write_counters()
-    return { cursor }
-  end
   local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%d', now), consumer)
   if new == 1 or joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
@@ -370,6 +379,12 @@ if not repeated then
     redis.call('HSETNX', KEYS[1] .. 'bus:consumers:' .. groups[1].name, consumer, string.format('%.0f', now))
     if joins then add_markers(groups[1].name, WANT_MAX) end
   end
+  local announcements = left > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements') or {}
+  if announcements[1] then
+--- @include lib/announcement
+    others.more = not continue_announcement(announcements[1]) or #announcements > 1 or has_many or others.more
+    budget = math.max(budget, 100) -- its own messages do not wait for that
+  end
   receive_all(groups)
   if interrupt == '1' then add_expiring_marker('|' .. consumer) end
   if #receipts > 1 then
@@ -378,5 +393,5 @@ if not repeated then
   write_channels()
   write_counters()
 end
-local due, more = plan_next(groups)
-return { '', batches, due, repeated and is_worker and 1 or more, missing }
+local due, more = plan_next(groups, others.due)
+return { '', batches, due, (others.more or repeated and is_worker) and 1 or more, missing }

@@ -40,9 +40,11 @@ local function is_elsewhere(stream, id, due)
 end
 
 local unread_key, held, later = KEYS[1] .. 'bus:unread-index:' .. group, nil, {}
+local announced = {} -- channels whose groups may not know of a message yet, see lib/announcement
+for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do announced[string.match(name, '^.?([^ ]*)')] = true end
 local function status_of(channel)
   local unread = redis.call('ZMSCORE', unread_key, 'c' .. channel, 'n' .. channel, 'l' .. channel)
-  if unread[1] or unread[2] or unread[3] then return 1 end
+  if announced[channel] or unread[1] or unread[2] or unread[3] then return 1 end
   if not held then
     held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
     for i = 1, #held < 2 * HELD_MAX and #held or 0, 2 do

@@ -34,7 +34,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
-local limit = tonumber(ARGV[3])
+local limit, WHOLE_BUDGET = tonumber(ARGV[3]), budget
 local work = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped, removed_consumers, deleted_channels = {}, 0, 0
@@ -97,12 +97,9 @@ local function remove_dead_consumers(group, stream)
   end
 end
 
-local function delete_channel(channel, groups)
+local function delete_channel(channel)
   for lane in string.gmatch('cnl', '.') do
     redis.call('UNLINK', KEYS[1] .. 'bus:s:' .. lane .. channel.name, KEYS[1] .. 'bus:space:' .. lane .. channel.name)
-  end
-  for group in pairs(groups) do
-    redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, 'c' .. channel.name, 'n' .. channel.name, 'l' .. channel.name)
   end
   redis.call('UNLINK', KEYS[1] .. 'bus:ch:' .. channel.name, KEYS[1] .. 'bus:channel-groups:' .. channel.name,
     KEYS[1] .. 'bus:pending-acks:' .. channel.name)
@@ -113,8 +110,12 @@ end
 
 -- Returns false when there is more to do for this channel; then `checked` says how many of its groups are done.
 local function clean_up_channel(name, used_ms)
-  local channel, staying = load_channel(name), 0
+  local LEAST, size = 50, redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
+  if budget < math.min(size, WHOLE_BUDGET) then return false end
+  local channel, staying, is_first = load_channel(name), 0, budget == WHOLE_BUDGET
   local groups = update_channel_groups(channel, version)
+  if not groups then return false end
+  budget = math.max(is_first and LEAST or 0, budget - size / 6) -- each call gets further, however many groups it had to read
   for group, status in pairs(groups) do
     if status == '+' then staying = staying + 1 end
     if status == '-' then
@@ -123,17 +124,20 @@ local function clean_up_channel(name, used_ms)
       if budget <= 0 then return false end
       for lane in string.gmatch(channel.lanes, '.') do
         remove_dead_consumers(group, lane .. name)
-        if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then mark_unread(group, lane .. name, 1) end
+        if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then
+          mark_unread(group, lane .. name, 1)
+        else
+          redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. name)
+        end
       end
       checked, budget = staying, budget - 1 - 4 * #channel.lanes
     end
   end
-  if budget <= 0 then return false end
-  checked, budget = 0, budget - 10 - staying
+  checked, budget = 0, budget - 10
   local session = string.sub(name, 1, 1) == '~'
   local empty = count_entries(channel) == 0
   if empty and channel.b > 0 then channel.b, channel.freed = 0, true end
-  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then delete_channel(channel, groups) end
+  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then delete_channel(channel) end
   return true
 end
 

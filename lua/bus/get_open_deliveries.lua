@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  stream    <lane><channel>, see lib/channel
 ARGV[2]  entry     its id in the stream
-ARGV[3...]         up to 500 groups
+ARGV[3...]         up to 100 groups
 
 Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
 ]]

@@ -23,6 +23,8 @@ batch is taken, nor of a later batch for that channel and lane. wait: a token in
 there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
 loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
 Groups that are gone keep no channel full: see lib/drop_inactive_groups.
+
+A message is stored for all its groups in one call. If they are many, further calls tell them: see lib/announcement.
 ]]
 --- @include lib/layout
 --- @include lib/clock
@@ -32,8 +34,15 @@ Groups that are gone keep no channel full: see lib/drop_inactive_groups.
 --- @include lib/delivery_log
 --- @include lib/dead_letter_message
 local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and '300000' or '60000'
--- the batch at which this call begins, how many of its messages were taken before, and the streams that were full
-local at, done, were_full = string.match(table.remove(ARGV), '^(%d*) ?(%d*)(.*)$')
+local position, announcement = string.match(table.remove(ARGV), '^([^\n]*)\n?(.*)$')
+if announcement ~= '' then
+  redis.call('PERSIST', KEYS[1] .. 'bus:channels') -- first, as Redis allows it at maxmemory: the messages are stored
+--- @include lib/announcement
+  return { continue_announcement(announcement) and position or position .. '\n' .. announcement, {} }
+end
+-- the batch at which this call begins, how many of its messages were taken before, + if the last call has only prepared
+-- its channel, and the streams that were full
+local at, done, prepared, were_full = string.match(position, '^(%d*) ?(%d*)(%+?)(.*)$')
 at, done = tonumber(at) or 3, tonumber(done) or 0
 local nonce = at + done == 3 and ARGV[1] or at .. ':' .. done .. ':' .. ARGV[1]
 local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
@@ -45,22 +54,35 @@ if owner then
 end
 if previous then return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } } end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local mode, full, paused, WHOLE_BUDGET = ARGV[2], {}, false, budget
-local used_channels, moment = {}, string.format('%d', now) -- channels, and when
+local mode, full, paused, only_prepared, WHOLE_BUDGET = ARGV[2], {}, false, false, budget
+local used_channels, moment = {}, now_text -- channels, and when
 for stream in string.gmatch(were_full, '[^ ]+') do full[stream] = true end
 
 -- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
+-- Returns false if the next call must go on with that.
 local function load_groups(channel)
-  if channel.group_states then return end
-  channel.group_states, channel.group_count = update_channel_groups(channel, version), 0
-  local names = {}
+  if channel.group_states then return true end
+  channel.group_states = update_channel_groups(channel, version)
+  if not channel.group_states then return false end
+  local names, count, active = {}, 0, 0
   for group, status in pairs(channel.group_states) do
-    channel.group_count = channel.group_count + 1
-    if status == '+' then names[#names + 1] = group end
+    count = count + 1
+    if status == '+' then active, names[active + 1] = active + 1, group end
   end
-  channel.active_groups, channel.group_names = #names, table.concat(names, ',')
+  channel.group_count, channel.active_groups, channel.group_names = count, active, table.concat(names, ',')
   channel.entries = count_entries(channel)
   if channel.entries == 0 then channel.b = 0 end
+  return true
+end
+
+-- Lists a stream as unread for all groups of its channel, or begins that. Then the call ends with this batch.
+local function announce(channel, stream, added)
+  local MANY = 250
+  if channel.group_count > MANY or announcement ~= '' then
+    if announcement == '' then announcement = stream .. ' ' .. added[1] end
+    return redis.call('HSET', KEYS[1] .. 'bus:announcements', announcement, '0')
+  end
+  for group in pairs(channel.group_states) do mark_unread(group, stream, #added) end
 end
 
 local function has_room(channel, lane, size)
@@ -118,7 +140,7 @@ local function publish_batch(name, lane, at, amount)
     log_deliveries('published', stream, channel.group_names, added, headers)
     set_pending_acks(channel, lane, added, channel.group_count)
     channel.published, channel.filled = channel.published + #added, true
-    for group in pairs(channel.group_states) do mark_unread(group, stream, #added) end
+    announce(channel, stream, added)
     used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
   end
   if #added == amount or paused then return channel.active_groups, #added end
@@ -131,19 +153,24 @@ local function publish_batch(name, lane, at, amount)
 end
 
 -- Returns what a batch costs, or nil if it must wait for the next call. Each step costs something for each group, so
--- adding the groups to a new channel, creating its stream and publishing may take a call each.
+-- adding the groups to a new channel, creating its stream and publishing may take a call each. After such a call
+-- the next one goes on even if it has to match the groups again, as subscriptions may change all the time.
 local function prepare(name, lane, amount)
-  local channel = load_channel(name)
-  load_groups(channel)
-  if channel.active_groups == 0 then return 8 end
-  local cost = 25 + 1.5 * amount + 2 * channel.group_count
-  if budget == WHOLE_BUDGET or budget >= cost then create_lane(channel, lane, channel.group_states) end
-  if budget == WHOLE_BUDGET or budget >= cost then return cost end
+  local channel, is_first = load_channel(name), budget == WHOLE_BUDGET
+  if load_groups(channel) then
+    if channel.active_groups == 0 then return 8 end
+    local cost, before = 25 + 1.5 * amount + 2 * channel.group_count, budget
+    if budget == WHOLE_BUDGET or budget >= cost or is_first and prepared == '+' and budget > 0 then
+      create_lane(channel, lane, channel.group_states)
+      if budget == before or budget >= cost then return cost end
+    end
+  end
+  only_prepared = is_first
   redis.call('ZADD', KEYS[1] .. 'bus:channels', 'NX', moment, name) -- for bus/cleanup, if no call follows
 end
 
 local reply = {}
-while at <= #ARGV and budget > 0 do
+while at <= #ARGV and budget > 0 and announcement == '' do
   local amount = tonumber(ARGV[at + 2])
   local cost = prepare(ARGV[at], ARGV[at + 1], amount - done)
   if not cost then break end
@@ -153,8 +180,9 @@ while at <= #ARGV and budget > 0 do
   reply[#reply + 1] = string.format('%d %d', receivers, done)
   at, done = at + 3 + 3 * amount, 0
 end
-local cursor = at <= #ARGV and at .. ' ' .. done or ''
+local cursor = at <= #ARGV and at .. ' ' .. done .. (only_prepared and '+' or '') or ''
 for stream in pairs(cursor ~= '' and full or {}) do cursor = cursor .. ' ' .. stream end
+if announcement ~= '' then cursor = cursor .. '\n' .. announcement end
 if #used_channels > 0 then redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(used_channels)) end
 write_channels()
 write_counters()

@@ -21,8 +21,9 @@ local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or 2
 local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARGV[1]
 local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
 if previous then return { next_at, { tonumber(previous) } } end
-local version, requeued = redis.call('GET', KEYS[1] .. 'bus:version') or '0', 0
+local version, requeued, first = redis.call('GET', KEYS[1] .. 'bus:version') or '0', 0, at
 
+-- Returns true if the next call has to do it, because this one has prepared the channel for many groups.
 local function requeue(id)
   local entry = redis.call('XRANGE', KEYS[1] .. 'bus:dead', id, id)[1]
   if not entry then return end
@@ -32,6 +33,7 @@ local function requeue(id)
   local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
+  if not group_states then return true end
   for group in pairs(group_states) do groups[#groups + 1] = group end
   if #groups == 0 then return end
   create_lane(channel, letter.l, group_states)
@@ -50,10 +52,10 @@ local function requeue(id)
 end
 
 while at <= #ARGV and budget > 0 do
-  requeue(ARGV[at])
+  if requeue(ARGV[at]) then break end
   at, budget = at + 1, budget - 1
 end
 write_channels()
 next_at = at <= #ARGV and tostring(at) or ''
-redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS)
+if next_at ~= tostring(first) then redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS) end
 return { next_at, { requeued } }

@@ -10,6 +10,7 @@ are its participants.
 local index_ranges = {}
 
 -- Brings a channel up to date, and returns its groups: group -> '+' or '-'. Nothing is stored for a channel without any.
+-- Returns nil if the budget has ended before all new groups were added: then nothing may be published to it yet.
 local function update_channel_groups(channel, version)
   local key = KEYS[1] .. 'bus:channel-groups:' .. channel.name
   local groups, all = {}, redis.call('HGETALL', key)
@@ -18,16 +19,22 @@ local function update_channel_groups(channel, version)
 --- @include lib/find_patterns
   check_index(version)
   if string.sub(channel.name, 1, 1) ~= '~' then
-    local matching = matching_groups(channel.name)
+    local matching, added, matches, is_partial = matching_groups(channel.name), {}, 0, false
     for group in pairs(matching) do
+      matches = matches + 1
       if groups[group] ~= '+' then
+        is_partial = budget <= 0 and #added > 0
+        if is_partial then break end
         for lane in string.gmatch(channel.lanes, '.') do
           redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '$')
         end
-        redis.call('HSET', key, group, '+')
+        added[#added + 1], added[#added + 2] = group, '+'
         groups[group], budget = '+', budget - 1 - 2 * #channel.lanes
       end
     end
+    if #added > 0 then redis.call('HSET', key, unpack(added)) end
+    if is_partial then return nil end
+    budget = budget - math.min(300, math.floor(matches / 3))
     for group, status in pairs(groups) do
       if status == '+' and not matching[group] then
         redis.call('HSET', key, group, '-')

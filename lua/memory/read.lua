@@ -1,15 +1,15 @@
 --[[
-memory/read: returns entries by id, until the reply has 1 MB; shard 0 only.
+memory/read: returns entries by id, until the reply has 256 KiB; shard 0 only.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1...]           ids, at most 100
+ARGV[1...]           ids, at most 50
 
 Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see lib/memory
 ]]
 --- @include lib/clock
 --- @include lib/memory
-local BYTES_MAX = 1000000
+local BYTES_MAX = 262144
 local rows, bytes = {}, 0
 for at, id in ipairs(ARGV) do
   rows[at] = memory.row(id)

@@ -4,7 +4,7 @@ memory/set_vectors: stores vectors with the name of their embedder, for entries 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  embedder    its name
-ARGV[2...]           id and vector of each entry; at most 100
+ARGV[2...]           id and vector of each entry; at most 50
 
 Returns  0 if they are stored, else the limit in bytes that they would exceed
 ]]

@@ -9,7 +9,7 @@ ARGV[1]  nonce       of this call; '' counts no use, and writes nothing
 ARGV[2]  limit       how many to confirm
 ARGV[3]  superseded  1 confirms superseded entries too, else 0
 ARGV[4]  tiers       in which they must be now, with spaces between them
-ARGV[5...]           id, version and tier of each result, best first; at most 100
+ARGV[5...]           id, version and tier of each result, best first; at most 50
 
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]

@@ -20,7 +20,7 @@ from coordq.engine.call import Call
 from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound, Refused
 
 SHARD: Final = 0
-PAGE: Final = 100
+PAGE: Final = 50
 """The most entries in one call."""
 TIER_MAX: Final = 20_000
 """How many entries may be hot, and how many warm."""
@@ -196,7 +196,7 @@ def forget(entry_id: str) -> Call[tuple[int, int]]:
 
 
 def read_page(ids: Sequence[str]) -> Call[tuple[int, list[StoredEntry]]]:
-    """Reads up to PAGE entries or 1 MB. Returns how many ids that were, and the entries found."""
+    """Reads up to PAGE entries or 256 KiB. Returns how many ids that were, and those found."""
     return Call("memory/read", SHARD, tuple(ids[:PAGE]), lambda rows: (len(rows), read_rows(rows)))
 
 

@@ -273,7 +273,7 @@ class AsyncBusAPI(AsyncAPIBase):
                 }
                 continue
             states |= {name: GroupDelivery(name, "acknowledged") for name in names}
-            for some in chunks(names):
+            for some in chunks(names, 100):
                 found = await self._engine.run(
                     get_open_deliveries(shard, line.place, line.entry_id, some)
                 )

@@ -38,6 +38,11 @@ def replies(root: str, requester: str) -> str:
     return f"{root}bus:replies:{requester}"
 
 
+def announcements(root: str) -> str:
+    """Messages of which not all groups have been told: HASH, see lua/lib/announcement.lua."""
+    return f"{root}bus:announcements"
+
+
 def channels(root: str) -> str:
     """Channels and when each was last published to: ZSET, score in milliseconds."""
     return f"{root}bus:channels"

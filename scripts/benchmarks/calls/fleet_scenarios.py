@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 import coordq
@@ -139,6 +140,22 @@ async def topics(w: World) -> None:
         await bus.publish(f"{w.name}.causal", 0, causal=coordq.CausalContext())
         await inbox.ack_many(await inbox.receive_many())
     await bus.delete_group(w.name)
+
+
+@scenario
+async def many_groups(w: World) -> None:
+    """One worker reads many groups, which all get one message."""
+    names = [f"@{w.name}-{at}" for at in w.batch]
+    await together(w.client.bus.add_group(new_group(one, f"{w.name}.*")) for one in names)
+    await w.client.bus.publish(f"{w.name}.all", 0)
+    limits, left = {one: {"route": 10} for one in names}, len(names)
+    held: Sequence[receive.ReceivedEntry] = ()
+    while left or held:
+        options: Any = {"listener_limits": limits, "settlements": receive.settle_all("a", held)}
+        call = receive.ack_and_receive(0, w.name, names, limit=500, nonce=str(left), **options)
+        held = (await w.run(call)).entries
+        left -= len(held)
+    await together(w.run(unsubscribe(0, one)) for one in names)
 
 
 @with_values

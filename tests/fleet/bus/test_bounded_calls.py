@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 from typing import Any
 
 import pytest
 
 from coordq import Client
-from coordq.engine.call import Call
+from coordq.engine.call import Call, next_page
 from coordq.fleet.bus.calls import queries
 from coordq.fleet.bus.calls.consumer_group import cleanup, unsubscribe
 from coordq.fleet.bus.calls.publish import publish
@@ -18,7 +19,7 @@ from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions.calls import get_session
 from coordq.work.handlers.topics import matches
 from tests.fleet.bus.bus_shard import BusShard, nonce
-from tests.fleet.page_costs import measure
+from tests.fleet.page_costs import Cost, measure
 from tests.lost_reply import ENGINES, drop_next_reply
 from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
@@ -186,6 +187,69 @@ def test_cleanup_continues_within_the_groups_of_a_channel(bus: BusShard) -> None
     assert sorted((one.group, one.messages) for one in removed) == sorted(
         (f"g{number}", 2) for number in range(100)
     )
+
+
+def many_groups(bus: BusShard, amount: int) -> list[str]:
+    """Creates groups that read the topic `t`, and one topic each."""
+    return [bus.new_group(f"g{number}", "t", f"own.{number}") for number in range(amount)]
+
+
+def told(bus: BusShard) -> int:
+    """How many groups know that they have something to read."""
+    return len(set(bus.keys_of_shard("bus:unread-index:*")))
+
+
+def test_many_groups_learn_of_a_message_in_pages(bus: BusShard) -> None:
+    """Also those that join a channel that has a stream already; later batches follow."""
+    bus.new_group("first", "t", "other")
+    bus.publish("t", "early")
+    many_groups(bus, 600)
+
+    cost = measure(bus.engine, publishing("t", "other"))
+
+    assert cost.commands < COMMANDS_MAX
+    assert [reply.receivers for reply in cost.result] == [601, 1]
+    assert told(bus) == len(set(bus.keys_of_shard("bus:marker:*"))) == 601
+    assert bus.receive_bodies("g599") == [0]
+    assert not list(bus.keys_of_shard("bus:announcements"))
+
+
+def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
+    """Until then, a consumer in causal order is told that the channel may have more."""
+    many_groups(bus, 300)
+    page: Call[Any] = replace(publishing("t"), read=list, paged=False)
+    while not bus.count_messages("t"):
+        page = next_page(page, bus.run(page))
+    assert told(bus) == 0
+    assert bus.run(Call("bus/acquire_exclusive_consumer", 0, ("g0", "r1", 0, "t"), list))[1] == 1
+
+    assert len(receive_all(bus, "g0")) == 1
+    assert told(bus) == 299
+    assert not list(bus.keys_of_shard("bus:announcements"))
+
+
+def test_a_consumer_of_many_groups_receives_in_pages(bus: BusShard) -> None:
+    """The most urgent message comes first, and a missing group is still reported."""
+    names = [*many_groups(bus, 200), "missing"]
+    limits = {name: {"route": 0 if name == "g0" else 5} for name in names}
+    bus.publish("t", "normal")
+    bus.publish("own.199", "critical", priority="critical")
+
+    costs: list[Cost] = []
+    while not costs or costs[-1].result.more:
+        call = ack_and_receive(0, "r1", names, limit=500, nonce=nonce(), listener_limits=limits)
+        costs.append(measure(bus.engine, call))
+
+    entries = [entry for cost in costs for entry in cost.result.entries]
+    assert max(cost.commands for cost in costs) < COMMANDS_MAX
+    assert [entry.message().body for entry in entries] == ["critical"] + ["normal"] * 199
+    assert {entry.group for entry in entries} == set(names[1:-1])
+    idle = bus.receive(*names, listener_limits=limits)
+    assert (idle.more, idle.missing_groups) == (False, ("missing",))
+    assert idle.next_due_ms
+    again = bus.receive(*names, listener_limits=limits, is_first_call=True)
+    assert again.more
+    assert again.entries
 
 
 def test_all_groups_are_listed(bus: BusShard, client: Client) -> None:

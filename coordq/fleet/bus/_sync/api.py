@@ -271,7 +271,7 @@ class BusAPI(APIBase):
                 }
                 continue
             states |= {name: GroupDelivery(name, "acknowledged") for name in names}
-            for some in chunks(names):
+            for some in chunks(names, 100):
                 found = self._engine.run(
                     get_open_deliveries(shard, line.place, line.entry_id, some)
                 )

@@ -229,7 +229,7 @@ def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLin
 def get_open_deliveries(
     shard: int, place: str, entry_id: str, groups: Sequence[str]
 ) -> Call[list[GroupDelivery]]:
-    """Find those of up to 500 groups in which an entry waits or is held."""
+    """Find those of up to 100 groups in which an entry waits or is held."""
 
     def read(reply: Any) -> list[GroupDelivery]:
         return [

@@ -164,7 +164,7 @@ class WakeupWaiter:
             key(root, name) for name in names for key in (bus_keys.unread_index, bus_keys.in_flight)
         ]
         groups = ("HMGET", bus_keys.groups(root), *self._names)
-        replies = await connection.attempt(groups, ("EXISTS", *some))
+        replies = await connection.attempt(groups, ("EXISTS", bus_keys.announcements(root), *some))
         return replies is None or None in replies[0] or replies[1] > 0
 
 
