@@ -21,6 +21,7 @@ PROGRAMS: Final = {
     "bench-calls": "benchmarks.calls.benchmark",
     "bench-neighbours": "benchmarks.calls.neighbours",
     "swarm": "benchmarks.swarm",
+    "compare-peers": "benchmarks.comparisons.compare_peers",
     "compare-rq": "benchmarks.comparisons.compare_rq",
     "evaluate-routes": "benchmarks.routes.evaluate_routes",
 }

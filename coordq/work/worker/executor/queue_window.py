@@ -48,10 +48,9 @@ class QueueWindow:
             names = self._filter.order(self._candidates)[: 1 if many_routes else size]
             self._sent[request.claimant] = {name: self._candidates[name] for name in names}
         routes = [one for one in request.served.split(" ", 2)[1:2] if one.startswith("#")]
-        with suppress(CoordqError):
-            routes += (
-                await self._ready_routes(connection, names[0]) if many_routes and names else []
-            )
+        if many_routes and names:
+            with suppress(CoordqError):
+                routes += await self._ready_routes(connection, names[0])
         served = join_routes(routes) if many_routes else request.served
         return replace(request, queues=" ".join(names), served=served)
 

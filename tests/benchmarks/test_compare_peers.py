@@ -1,0 +1,22 @@
+"""The comparison with other task queues."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+
+def test_each_figure_is_printed() -> None:
+    """Only for coordq, since the others would have to be installed. Speeds are not judged."""
+    run = Path(__file__).parents[2] / "scripts" / "run.py"
+    words = [sys.executable, str(run), "compare-peers", "--only=coordq", "--scale=0.05"]
+
+    done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
+
+    assert len(re.findall(r"\| +[\d,.]+ \|$", done.stdout, re.MULTILINE)) == 5, done.stderr
