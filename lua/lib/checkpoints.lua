@@ -6,6 +6,8 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   wait      what a suspended task waits for, see lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
+  watched   while edges from those tasks are added in pages: how many of them were looked at
+  unwatch   after that wait: the ids, in a row, whose edges are still to be removed
   round     of a callback after a retry of its flow: a number that differs for each end
   answer    once a wait for an approval or a signal has failed: how the last one ended, value or error
   signals   JSON: by name, the number of the last kept signal that it has had, see lib/signal_queue

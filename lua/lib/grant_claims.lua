@@ -1,7 +1,8 @@
 --[[
 lib/grant_claims: gives the best ready tasks to one claimant, each with a lease and a fence.
 
-A grant ends with the task whose record and arguments bring it to 256 KiB.
+A grant ends with the task whose record and arguments bring it to 256 KiB, or that uses up `checks_left`
+of lib/limit_admission: about 48 tasks of different tenants or with one limit, or 16 with both and a key each.
 ]]
 --- @include lib/cancel
 --- @include lib/lease
@@ -123,15 +124,15 @@ end
 
 -- Takes tasks from a list; those that a limit refuses wait there. seen: ids that this call has taken, because an
 -- id may be in a list more than once, and its record says ready until the call grants it.
--- Returns how many entries it has read, or math.huge if the budget of bytes is used up.
+-- Returns how many entries it has read, or math.huge if a budget is used up.
 local function take_tasks(queue, list, amount, tasks, seen)
   local entries, owners = pop_entries(queue, list, amount)
   if #entries == 0 then return 0 end
-  local keys = {}
+  local keys, is_shared = {}, string.sub(list, -1) == '~'
   for i, entry in ipairs(entries) do keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, 22) end
   local texts = redis.call('MGET', unpack(keys))
   for i, text in ipairs(texts) do
-    if bytes_left <= 0 then
+    if bytes_left <= 0 or checks_left <= 0 then
       return_entries(queue, list, entries, i, texts, owners)
       return math.huge
     end
@@ -146,9 +147,11 @@ local function take_tasks(queue, list, amount, tasks, seen)
       if verdict == true then tasks[#tasks + 1] = task end
       if verdict == 'parked' then seen[id] = nil end -- this call may still let it start
     end
+    if is_shared and not (owners and owners[i].is_counted) then checks_left = checks_left - 1 end
+    if owners then owners[i].is_counted = true end
     if owners and #tasks == before then get_fairness().note_unused_turn(owners[i]) end
   end
-  return #entries
+  return checks_left <= 0 and math.huge or #entries
 end
 
 local served_routes = nil -- as a set, with their number at index 1
@@ -259,6 +262,8 @@ local function choose_tasks(queues, served, want, claimant, next_due)
       local list, others, lists_read = best_list(name, served, preference)
       if not list then break end
       local amount = others and math.min(want - #tasks, 8) or want - #tasks
+      -- it is costly to give tenants their turns back
+      if string.sub(list, -1) == '~' then amount = math.min(amount, math.ceil(checks_left / (limits_exist and 3 or 1))) end
       local found = take_tasks(name, list, amount, tasks, seen)
       scanned, work = scanned + math.max(1, found), work + (limits_exist and 64 or 16) + lists_read
       if not others and found < amount then break end

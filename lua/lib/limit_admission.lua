@@ -9,13 +9,14 @@ task that would start now is cancelled. On several shards, shard 0 decides all t
 ]]
 --- @include lib/limit_state
 local admission_module = nil
+local checks_left = 48 -- how much more a claim may do for tenants and limits; the unit is about eight commands
 
 local function get_admission()
   if admission_module then return admission_module end
   local COMPETITORS_MAX, INVITED_MS = 100, 1000
   local limits, admission = get_limits(), {}
   admission_module = admission
-  local refused_until, held_back, admitted, ended_ids = {}, {}, {}, {}
+  local refused_until, held_back, admitted, ended_ids, charged = {}, {}, {}, {}, {}
 
   local has_shared = false
 
@@ -75,6 +76,7 @@ local function get_admission()
         redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, string.format('%.0f', birth), task.id)
         holds = true
       end
+      if limit then checks_left, charged[slot] = checks_left - (charged[slot] and 1 or 2), true end
       if limit and not limits.has_flag(task, 'g') and not limits.has_flag(task, 'h') then
         if limit.rate > 0 then limits.use_start(slot, limit) end
         if limit.budget > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
@@ -87,6 +89,7 @@ local function get_admission()
 
   local function cancel_waiting(task, slot, reason)
     ended_ids[task.id], refused_until = true, {} -- what it held is free
+    checks_left = checks_left - 2
     remove_from_backlog(task)
     end_task(task, 'c', reason_json(reason, 'limit ' .. slot .. ' had no slot for it'), reason)
   end
@@ -94,6 +97,7 @@ local function get_admission()
   admission.cancel_waiting = cancel_waiting
 
   local function hold_back(task, entry, slot, wake_ms)
+    checks_left = checks_left - (held_back[slot] and 0.25 or 2)
     local batch = held_back[slot] or { wake_ms = wake_ms, entries = {} }
     batch.wake_ms = math.min(batch.wake_ms, wake_ms)
     batch.entries[#batch.entries + 1], batch.entries[#batch.entries + 2] = task, entry
@@ -168,6 +172,7 @@ local function get_admission()
     end
     write_held_back()
     local competitors, outcome = competitors_of(task, slot), nil
+    checks_left = checks_left - #competitors / 8
     table.sort(competitors, is_older)
     -- on several shards more than one may have gathered while the holders were checked
     for at = 1, math.min(#competitors - limit.concurrency, limit.is_shared and COMPETITORS_MAX or 1) do

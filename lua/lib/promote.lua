@@ -6,6 +6,7 @@ Members of ZSET due, scored in milliseconds:
   x<id>     its queue timeout ends
   y<id>     its total timeout ends
   z<id>     its wait ends
+  w<id>     the next edges of its wait for tasks are added or removed, see lib/suspend
   h<id>     it loses the limit slots that it kept for a restart
   g<id>     its permit is checked, see lib/shared_limits
   o<id>     it asks other shards again for the tasks that it waits for, see lib/remote_waits
@@ -52,6 +53,13 @@ local function run_due()
       return end_task(task, 'f', reason_json('timeout', 'its wait timed out'), 'timeout')
     end
     get_waits().time_out(task)
+  end
+
+  local function continue_wait(task)
+    local path = get_waits().next_page(task)
+    if not path then return end
+    remove_from_backlog(task)
+    end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
   end
 
   local function pass_total_timeout(task)
@@ -106,6 +114,7 @@ local function run_due()
       if kind == 'x' then expire_in_queue(task)
       elseif kind == 'y' then pass_total_timeout(task)
       elseif kind == 'z' then time_out_wait(task)
+      elseif kind == 'w' then continue_wait(task)
       elseif kind == 'h' then get_limits().stop_keeping(task)
       elseif task.state == 'd' then promote_one(task) end
     elseif kind == '' or kind == 'z' then

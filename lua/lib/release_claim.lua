@@ -13,6 +13,7 @@ local CRASHES_MAX = 3
 
 -- task: read from its record, in state r, already removed from lease. what: the event's name.
 local function release_claim(task, what, crashed)
+  work_left = work_left - (string.find(task.flags, '[hg]') and 3 or 1.5) - #task.text / 16384
   change_counter(task.queue, 'running', -1)
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, 'l')

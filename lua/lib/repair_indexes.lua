@@ -14,7 +14,7 @@ local function repair_lease(member)
 end
 
 local function repair_due(member)
-  if #member == 23 and string.find(member, '^[sf]') then return end -- these check by themselves what is left to do
+  if #member == 23 and string.find(member, '^[sfw]') then return end -- these check by themselves what is left to do
   local slot = string.match(member, '^l(.+)$')
   if slot and (zset_has('pauses', slot) or redis.call('EXISTS', KEYS[1] .. 'limit-waiting:' .. slot) == 1) then
     return

@@ -32,6 +32,9 @@ end
 
 -- Each of the tasks that it waits for must have the edge to it, and their number must be the counted one.
 local function repair_wait_for_tasks(task, wait)
+  local pages = redis.call('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched', 'unwatch')
+  if pages[2] or pages[1] and zset_has('due', 'w' .. task.id) then return end
+  if pages[1] then return resume_task(task, 'only some of the tasks that it waited for would have woken it') end
   local open, propagating = 0, 0
   for _, id in ipairs(wait.ids) do
     local other = load_record(id)

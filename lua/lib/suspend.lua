@@ -9,7 +9,8 @@ step of a flow that only waits has no handler: its option w says for what (a, or
 the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
 
   tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
-            For those of other shards see lib/remote_waits
+            For those of other shards see lib/remote_waits. Many edges are added and removed in pages, which the
+            due member w<id> continues: see the fields watched and unwatch in lib/checkpoints
   approval  tasks/resolve_approval; ZSET approvals lists the task, see tasks/list_approvals
   signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/signal_queue
   time      due member z<id>, which is also the timeout of the other waits; the field until says when
@@ -17,6 +18,7 @@ the result ends it; if nothing comes within its option y, it fails. What resumes
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
 --- @include lib/checkpoints
+--- @include lib/follow_up_budget
 --- @include lib/outbox
 
 local function make_waits()
@@ -39,6 +41,7 @@ local function make_waits()
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
     local fine, wait = pcall(cjson.decode, text)
+    work_left = work_left - math.floor(#text / 8192)
     if not fine or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
     if type(wait.id) ~= 'string' then wait.id = wait.key end
     if wait.kind == 'approval' or wait.kind == 'time' then return wait end
@@ -75,29 +78,60 @@ local function make_waits()
     return wait and string.find(wait, '"' .. other_id .. '"', 1, true) ~= nil
   end
 
-  -- Removes all that would resume the task.
-  function waits.remove(task)
+  -- Returns for how many of `amount` tasks this call adds or removes an edge.
+  local function page_size(amount)
+    local size = math.min(amount, math.max(8, math.floor(2 * work_left)))
+    work_left = work_left - size / 2
+    return size
+  end
+
+  local function continue_later(task, kind)
+    redis.call('ZADD', KEYS[1] .. 'due', now, kind .. task.id)
+    add_markers(task.queue, '*', 1)
+  end
+
+  -- Ends a wait for tasks, if one is given, and removes a page of the edges that are left, or all. Returns whether that
+  -- were the last.
+  local function unwatch(task, wait, all)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
+    local watched, ids = unpack(redis.call('HMGET', key, 'watched', 'unwatch'))
+    if wait and wait.kind == 'tasks' and redis.call('HDEL', key, 'open', 'watched') > 0 then
+      ids = table.concat(wait.ids, '', 1, math.min(#wait.ids, tonumber(watched) or #wait.ids))
+    end
+    if not ids then return true end
+    local rest = all and 0 or #ids - 22 * page_size(math.ceil(#ids / 22))
+    for at = rest + 1, #ids, 22 do
+      local id = string.sub(ids, at, at + 21)
+      if not is_on_other_shard(id) then
+        waits.remove_edge(id, task.id .. 'aw')
+      elseif waits.take_remote(id, task.id) then
+        send_to_shard(id, 'unwatch', id, task.id)
+      end
+    end
+    if rest > 0 then
+      redis.call('HSET', key, 'unwatch', string.sub(ids, 1, rest))
+      return continue_later(task, 'w')
+    end
+    redis.call('HDEL', key, 'unwatch')
+    redis.call('ZREM', KEYS[1] .. 'due', 'w' .. task.id)
+    return true
+  end
+
+  -- Removes all that would resume the task. Only if it ends may some of its edges go later.
+  function waits.remove(task, goes_on)
     local wait = waits.get(task)
     if task.state == 'p' then change_counter(task.queue, 'suspended', -1) end
     redis.call('ZREM', KEYS[1] .. 'due', 'z' .. task.id)
     if not option(task, 'f') then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
     if not wait or wait.kind == 'approval' then redis.pcall('ZREM', KEYS[1] .. 'approvals', task.id) end
     if wait and wait.kind == 'signal' then redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id) end
-    if wait and wait.kind == 'tasks' and redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'open') == 1 then
-      for _, id in ipairs(wait.ids) do
-        if not is_on_other_shard(id) then
-          waits.remove_edge(id, task.id .. 'aw')
-        elseif waits.take_remote(id, task.id) then
-          send_to_shard(id, 'unwatch', id, task.id)
-        end
-      end
-    end
+    if wait and wait.kind == 'tasks' then unwatch(task, wait, goes_on) end
     if has_checkpoint(task) then redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until') end
   end
 
   -- Makes the task ready at the head of its list. outcome: the result of its wait.
   function waits.resume(task, wait, outcome)
-    waits.remove(task)
+    waits.remove(task, true)
     if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
     local answer = wait and (wait.kind == 'approval' or wait.kind == 'signal') and string.sub(outcome, 3, 7)
     if answer == 'error' or answer and redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1 then
@@ -141,10 +175,14 @@ local function make_waits()
     redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent))
   end
 
+  -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one more open task.
   -- Returns "came" when all have ended, "waits", or "dependency-cycle" and the path.
-  local function wait_for_tasks(task, wait)
-    local open, waiting, targets = unfinished_of(wait.ids), false, {}
-    if #open == 0 then return 'came' end
+  local function wait_for_tasks(task, wait, watched)
+    local key, last = KEYS[1] .. 'checkpoint:' .. task.id, watched + page_size(#wait.ids - watched)
+    local open, waiting, targets = unfinished_of({ unpack(wait.ids, watched + 1, last) }), false, {}
+    local earlier = watched > 0 and math.max(0, (tonumber(redis.call('HGET', key, 'open')) or 0) - 1) or 0
+    local amount = earlier + #open + (last < #wait.ids and 1 or 0)
+    if amount == 0 then return 'came' end
     for _, other in ipairs(open) do
       targets[other.id] = true
       waiting = waiting or string.find('wp', other.state, 1, true) or other.id == task.id
@@ -156,8 +194,29 @@ local function make_waits()
       local edge = task.id .. 'aw'
       if other.is_remote then waits.add_remote(other.id, edge) else waits.add_child(other, edge) end
     end
-    save_checkpoint(task, 'open', #open)
+    save_checkpoint(task, 'open', amount)
+    if last < #wait.ids then
+      save_checkpoint(task, 'watched', last)
+      continue_later(task, 'w')
+    elseif watched > 0 then
+      redis.call('HDEL', key, 'watched')
+    end
     return 'waits'
+  end
+
+  -- The due member w<id> was reached. Returns the path if the next edges would close a cycle.
+  function waits.next_page(task)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
+    local watched = task.state == 'p' and tonumber(redis.call('HGET', key, 'watched'))
+    local wait = watched and waits.get(task)
+    if task.state ~= 'p' then unwatch(task) end -- the due member of a timeout continues by itself
+    if not wait or wait.kind ~= 'tasks' then return nil end
+    local verdict, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
+    if verdict == 'came' then
+      redis.call('HDEL', key, 'open', 'watched')
+      waits.resume(task, wait, NOTHING_CAME)
+    end
+    return path
   end
 
   -- Returns the value of a signal that came earlier and was kept, as JSON; otherwise the task is registered.
@@ -174,8 +233,9 @@ local function make_waits()
     local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
     if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
     local outcome = nil
+    unwatch(task, nil, true) -- it may have been requeued just after it was cancelled
     if wait.kind == 'tasks' then
-      local verdict, path = wait_for_tasks(task, wait)
+      local verdict, path = wait_for_tasks(task, wait, 0)
       if path then return verdict, path end
       outcome = verdict == 'came' and NOTHING_CAME
     elseif wait.kind == 'signal' then
@@ -217,13 +277,15 @@ local function make_waits()
     if task.state ~= 'p' or redis.call('HEXISTS', key, 'open') == 0 then return end
     -- a damaged count resumes it: it looks at the tasks itself, and waits again for the rest
     if (tonumber(redis.pcall('HINCRBY', key, 'open', -1)) or 0) > 0 then return end
-    redis.call('HDEL', key, 'open')
+    redis.call('HDEL', key, 'open', 'watched')
     waits.resume(task, waits.get(task), NOTHING_CAME)
   end
 
   function waits.time_out(task)
     if task.state ~= 'p' then return end
     local wait = waits.get(task)
+    -- it stays suspended while it has edges, which would look like a cycle with its next wait
+    if wait and wait.kind == 'tasks' and not unwatch(task, wait) then return continue_later(task, 'z') end
     waits.resume(task, wait, wait and wait.kind == 'time' and NOTHING_CAME or '{"error":"timeout"}')
   end
 

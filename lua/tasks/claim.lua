@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  <worker>/<child>:<fetcher>; the part before ':' becomes the record's worker
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large, see lib/grant_claims
+ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large or limited, see lib/grant_claims
 ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
 ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and 2,000 pairs
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be

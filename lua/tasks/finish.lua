@@ -169,7 +169,7 @@ local function finish()
   if want > 0 then
     reply = find_previous_grant(ARGV[1], ARGV[2])
     if not reply then
-      next_due = promote()
+      next_due, checks_left = promote(), checks_left - math.min(16, #verdicts)
       local tasks
       tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], want, ARGV[1], next_due)
       reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))

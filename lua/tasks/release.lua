@@ -6,8 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  reason    shutdown | crash (counts as a crash of each task)
 ARGV[2]  claimants "name name ...": what they were granted last is released too, received or not
 ARGV[3...]         claims "id|fence"
+last     cursor    "" to begin, then what the last call returned; "" again at the end
 
-Returns  {claim, ...}  those that were released; the others were no longer held
+Returns  {cursor, {claim, ...}}  those that were released; the others were no longer held
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -17,19 +18,23 @@ Returns  {claim, ...}  those that were released; the others were no longer held
 --- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
-local crash = ARGV[1] == 'crash'
-local members = { unpack(ARGV, 3) }
+table.remove(ARGV) -- every page begins with the first claim, and skips those that are no longer held
+local crash, members, grant_keys = ARGV[1] == 'crash', { unpack(ARGV, 3) }, {}
 for claimant in string.gmatch(ARGV[2], '[^ ]+') do
   local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
   if last then
     for member in string.gmatch(string.match(last, '^[^ ]*(.*)$'), '[^ ]+') do
       members[#members + 1] = member
     end
-    redis.call('DEL', KEYS[1] .. 'claimant:' .. claimant)
+    grant_keys[#grant_keys + 1] = KEYS[1] .. 'claimant:' .. claimant
   end
 end
-local released = {}
+local released, cursor = {}, ''
 for _, member in ipairs(members) do
+  if work_left <= 0 then
+    cursor = 'more'
+    break
+  end
   if redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
     local id = string.sub(member, 1, 22)
     local task = load_record(id)
@@ -41,5 +46,6 @@ for _, member in ipairs(members) do
     end
   end
 end
+if cursor == '' and grant_keys[1] then redis.call('DEL', unpack(grant_keys)) end
 flush_changes()
-return released
+return { cursor, released }

@@ -28,7 +28,7 @@ local crash, at = ARGV[3] == 'crash', ARGV[4] == '' and '0' or ARGV[4]
 local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
 local cursor, released = page[1] == '0' and '' or page[1], 0
 for i = 1, #page[2], 2 do
-  if released >= work_left then
+  if work_left <= 0 then
     cursor = at -- the next call reads this page again
     break
   end

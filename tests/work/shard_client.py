@@ -116,6 +116,16 @@ class ShardClient:
         """Claim up to `want` tasks."""
         return self.engine.run(claim.claim(self.shard, claim_request(want, **how)))
 
+    def claim_all(self, want: int, **how: Any) -> list[Claim]:
+        """Claim up to `want` tasks, in as many calls as that takes."""
+        claims: list[Claim] = []
+        while len(claims) < want:
+            result = self.claim(want - len(claims), **how)
+            claims += result.claims
+            if not result.more:
+                break
+        return claims
+
     def claim_only(self, **how: Any) -> Claim:
         """Claim the only ready task."""
         (claim,) = self.claim(1, **how).claims

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 P = ParamSpec("P")
 PROPOSAL_MAX: Final = 256 * 1024
+WAITED_MAX: Final = 10_000
 """Bytes of JSON."""
 Work = Coroutine[Any, Any, Any]
 _WAIT_KINDS: Final = {
@@ -324,8 +325,8 @@ class DurableContext:
         """Wait until tasks have ended, without holding a slot; returns their results, in order.
 
         Args:
-            tasks: ids or handles; for a single one the result is a single one. If the fallback of a
-                failed task runs, its result counts.
+            tasks: up to 10,000 ids or handles; for a single one the result is a single one. If the
+                fallback of a failed task runs, its result counts.
             timeout: seconds, or a timedelta.
             key: tells this wait from others for the same tasks.
             return_errors: return TaskFailed and TaskCancelled among the results, instead of raising
@@ -336,6 +337,8 @@ class DurableContext:
         """
         single = isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable)
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
+        if len(ids) > WAITED_MAX:
+            raise InvalidInput(f"ctx.wait_for takes up to {WAITED_MAX:,} tasks: wait in parts.")
         wait = self._wait("wait_for", key, timeout=timeout, about=value_digest(sorted(ids)))
 
         async def results(backend: ContextBackendProtocol) -> Any:

@@ -14,11 +14,11 @@ from coordq.work.limits.model import make_limit
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.audit.calls import AuditReport
 from coordq.work.tasks.calls.enqueue import enqueue_many
-from coordq.work.tasks.calls.heartbeat import release_worker_claims
+from coordq.work.tasks.calls.heartbeat import release, release_worker_claims
 from coordq.work.tasks.queues.calls import purge_queue
 from coordq.work.tasks.task_builder import split_into_batches
 from tests.work.flows.flow_client import FlowClient, after, step
-from tests.work.shard_client import ShardClient, task_request, task_requests
+from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_a_purge_finds_its_tasks_among_others_in_pages(shard: ShardClient) -> No
     for queue in ("default", "other"):
         requests = [task_request(queue=queue, limits=[f"key:{n}"]) for n in range(120)]
         shard.run(enqueue_many(requests, on_full="wait"))
-        assert shard.claim(200, queues=queue).claims == ()
+        assert shard.claim_all(200, queues=queue) == []
 
     pages = purge_pages(shard)
 
@@ -66,7 +66,7 @@ def test_an_audit_reads_shared_indexes_once_for_all_queues(shard: ShardClient) -
     shard.run(limit_calls.pause_limit(0, "key", None))
     requests = [task_request(limits=[f"key:{n}"]) for n in range(160)]
     shard.run(enqueue_many(requests, on_full="wait"))
-    shard.claim(200)
+    shard.claim_all(200)
 
     def audit() -> tuple[int, AuditReport]:
         steps: list[AuditReport] = []
@@ -100,7 +100,7 @@ def test_a_changed_limit_wakes_its_keys_over_several_calls(shard: ShardClient) -
     shard.run(limit_calls.set_limit(0, make_limit("key", concurrency=1)))
     requests = [task_request(limits=[f"key:{n % 40}"]) for n in range(120)]
     shard.run(enqueue_many(requests, on_full="wait"))
-    assert len(shard.claim(200).claims) == 40
+    assert len(shard.claim_all(200)) == 40
     shard.run(limit_calls.delete_limit(0, "key"))
 
     pages = shard.pages(limit_calls.release_waiting(0, "key"))
@@ -120,7 +120,35 @@ def test_the_claims_of_a_dead_worker_are_released_in_pages(shard: ShardClient) -
 
     pages = shard.pages(release_worker_claims(0, name))
 
-    assert [released for _, (released,) in pages] == [50, 40]
+    assert [released for _, (released,) in pages] == [34, 34, 22]
+
+
+def test_a_release_of_many_claims_continues_in_pages(shard: ShardClient) -> None:
+    """The last grant of a claimant is remembered until all of it is released."""
+    fill(shard, 90)
+    shard.claim(90)
+
+    pages = shard.pages(release(0, [], claimants=[claim_request(1).claimant]))
+
+    assert [len(released) for _, released in pages] == [34, 34, 22]
+    assert shard.queue().ready == 90
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_claim_checks_only_some_tenants_and_limits(shard: ShardClient, is_paused: bool) -> None:
+    """It says that there is more, and the next claims go on in order."""
+    shard.run(limit_calls.set_limit(0, make_limit("key", concurrency=1)))
+    if is_paused:
+        shard.run(limit_calls.pause_limit(0, "key", None))
+    requests = [task_request(tenant=f"t{n:02}", limits=[f"key:{n}"]) for n in range(40)]
+    shard.run(enqueue_many(requests, on_full="wait"))
+
+    first = shard.claim(40)
+    handled = len(first.claims) + shard.execute("SCARD", shard.key("limits-with-waiting"))
+    ids = [one.id for one in (*first.claims, *shard.claim_all(40))]
+
+    assert (handled, first.more) == (16, True)
+    assert ids == ([] if is_paused else [one.id for one in requests])
 
 
 def test_conditions_share_the_budget_of_a_call(flows: FlowClient) -> None:

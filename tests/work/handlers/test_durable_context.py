@@ -160,6 +160,12 @@ def test_invalid_calls_are_refused_in_the_handler(ask: Any) -> None:
         ask(context())
 
 
+def test_one_wait_names_at_most_10_000_tasks() -> None:
+    """Redis reads the whole wait for each page of it."""
+    with pytest.raises(InvalidInput, match="up to 10,000 tasks"):
+        context().wait_for([new_id()] * 10_001)
+
+
 @pytest.mark.parametrize("name", ["", "two words", None, "-x"])
 def test_a_signal_needs_a_valid_name(name: Any) -> None:
     """It becomes a part of a key, and of command lines."""

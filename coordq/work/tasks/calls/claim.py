@@ -48,6 +48,8 @@ class Claim:
     """Why its record cannot be read, if so. Then only `id`, `fence` and `key` are true."""
     size: int = field(default=0, compare=False)
     """Bytes of its record."""
+    holds_slots: bool = field(default=False, compare=False)
+    """Whether it counts against a limit of concurrency."""
 
     @property
     def name(self) -> str:
@@ -134,7 +136,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         raise ValueError("its arguments are gone")
     version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
-    token = fence.decode()
+    token, flags = fence.decode(), rest.rpartition(b" ")[2]
     return Claim(
         text_id,
         int(token),
@@ -144,9 +146,10 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         read_spec(spec),
         args,
         f"{text_id}|{token}",
-        not rest.endswith(b" -") and b"s" in rest.rpartition(b" ")[2],
+        flags != b"-" and b"s" in flags,
         total_left_ms=_total_left_ms(more[0]) if more else None,
         size=len(record),
+        holds_slots=flags != b"-" and b"h" in flags,
     )
 
 

@@ -11,7 +11,7 @@ from coordq.engine.call import Argument, Call
 from coordq.work.tasks.calls.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
 
 OUTCOMES_MAX: Final = 64
-"""How many outcomes a worker sends in one call. It sends a third as many if they cost more."""
+"""How many outcomes a worker sends in one call. It sends fewer if they cost Redis more."""
 LETTERS: Final = {
     "succeeded": "s",
     "retry": "t",

@@ -196,7 +196,7 @@ def release(
     claimants: also release what these were granted last, whether or not they received it.
     reason: "shutdown", or "crash", which counts as a crash of the task.
     """
-    args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
+    args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys, "")
     return Call(
-        "tasks/release", shard, args, lambda reply: tuple(member.decode() for member in reply)
+        "tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])), paged=True
     )

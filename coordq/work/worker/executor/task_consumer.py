@@ -85,10 +85,12 @@ class TaskConsumerContext:
     """Held by the one of them that has waited longest."""
 
 
-def _is_simple_success(ended: tuple[ActiveClaim, TaskOutcome]) -> bool:
-    """Whether a task has succeeded, and no flow, parent, limit or unique key waits for that."""
-    spec, has_succeeded = ended[0].claim.spec, ended[1].kind == "succeeded"
-    return has_succeeded and not (spec.flow or spec.parent or spec.limits or spec.unique)
+def _cost_of(ended: tuple[ActiveClaim, TaskOutcome]) -> int:
+    """What an outcome costs Redis: 1 for a success that no flow, parent, limit or key waits for."""
+    spec = ended[0].claim.spec
+    if spec.limits or ended[0].claim.holds_slots or ended[1].kind == "suspend":
+        return 6
+    return 3 if ended[1].kind != "succeeded" or spec.flow or spec.parent or spec.unique else 1
 
 
 class TaskConsumer:
@@ -332,8 +334,7 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
-        if most > OUTCOMES_MAX // 3 and not all(map(_is_simple_success, self._outcomes[:most])):
-            most = OUTCOMES_MAX // 3
+        most = min(most, OUTCOMES_MAX // max(map(_cost_of, self._outcomes[:most]), default=1))
         batch = next(chunks(self._outcomes, most, lambda o: o[0].claim.size + len(o[1].body)), [])
         del self._outcomes[: len(batch)]
         self._woken = False
@@ -350,7 +351,7 @@ class TaskConsumer:
         # A claim would probably find nothing. If it would, a wake-up follows; but none does for a
         # task that became due while no slot was free.
         is_waiting = self._blocked and self._slots.free > 0
-        is_idle = is_waiting and len(batch) == 1 and _is_simple_success(batch[0])
+        is_idle = is_waiting and len(batch) == 1 and _cost_of(batch[0]) == 1
         is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
         skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
         want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
