@@ -36,8 +36,9 @@ local function repair_wait_for_tasks(task, wait)
   if pages[2] or pages[1] and zset_has('due', 'w' .. task.id) then return end
   if pages[1] then return resume_task(task, 'only some of the tasks that it waited for would have woken it') end
   local open, propagating = 0, 0
-  for _, id in ipairs(wait.ids) do
-    local other = load_record(id)
+  for at = #wait.ids, 1, -1 do -- the last ones are most likely open
+    if open > 100 then return end -- a later audit gets further, when these have ended
+    local id, other = wait.ids[at], load_record(wait.ids[at])
     if other and not string.find('sfc', other.state, 1, true) then
       open = open + 1
       if not has_edge(id, task.id .. 'aw') or not string.find(other.flags, 'm', 1, true) then

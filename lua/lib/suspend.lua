@@ -195,27 +195,19 @@ local function make_waits()
       if other.is_remote then waits.add_remote(other.id, edge) else waits.add_child(other, edge) end
     end
     save_checkpoint(task, 'open', amount)
-    if last < #wait.ids then
-      save_checkpoint(task, 'watched', last)
-      continue_later(task, 'w')
-    elseif watched > 0 then
-      redis.call('HDEL', key, 'watched')
-    end
+    if last < #wait.ids then save_checkpoint(task, 'watched', last) else redis.call('HDEL', key, 'watched') end
+    if last < #wait.ids then continue_later(task, 'w') end
     return 'waits'
   end
 
   -- The due member w<id> was reached. Returns the path if the next edges would close a cycle.
   function waits.next_page(task)
-    local key = KEYS[1] .. 'checkpoint:' .. task.id
-    local watched = task.state == 'p' and tonumber(redis.call('HGET', key, 'watched'))
+    local watched = task.state == 'p' and tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched'))
     local wait = watched and waits.get(task)
     if task.state ~= 'p' then unwatch(task) end -- the due member of a timeout continues by itself
     if not wait or wait.kind ~= 'tasks' then return nil end
     local verdict, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
-    if verdict == 'came' then
-      redis.call('HDEL', key, 'open', 'watched')
-      waits.resume(task, wait, NOTHING_CAME)
-    end
+    if verdict == 'came' then waits.task_ended(task) end
     return path
   end
 

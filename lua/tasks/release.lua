@@ -31,11 +31,8 @@ for claimant in string.gmatch(ARGV[2], '[^ ]+') do
 end
 local released, cursor = {}, ''
 for _, member in ipairs(members) do
-  if work_left <= 0 then
-    cursor = 'more'
-    break
-  end
-  if redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
+  if work_left <= 0 then cursor = 'more' end
+  if cursor == '' and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
     local id = string.sub(member, 1, 22)
     local task = load_record(id)
     if task and task.state == 'r' then

@@ -108,18 +108,18 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
 
 
 def weight_of(request: TaskRequest, previous: TaskRequest) -> int:
-    """Returns what a request costs Redis after `previous`, in tasks without options."""
+    """Returns what a request costs Redis after `previous`, of the 500 that a call may cost."""
     template, spec = request.template, request.template.spec
     if template is not previous.template:
         return 12
-    return 3 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 1
+    return 4 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 2
 
 
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
-    A call has at most 500 requests and about 256 KiB. It has fewer if they have timers or differ
-    in their options, except with on_full="reject", which refuses a call as a whole.
+    A call has about 256 KiB and 250 requests, or fewer if they have timers or differ in their
+    options. With on_full="reject", which refuses a call as a whole, it has up to 500 of any kind.
     """
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
@@ -158,7 +158,7 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
         return len(request.args) + len(request.template.spec_line)
 
     def weight(self, request: TaskRequest, previous: TaskRequest | None) -> int:
-        """Returns more than 1 for a task with timers, or with other options than the last."""
+        """Returns more for a task with timers, or with other options than the last."""
         return weight_of(request, previous) if previous else 1
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:

@@ -135,7 +135,9 @@ def test_a_release_of_many_claims_continues_in_pages(shard: ShardClient) -> None
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-def test_a_claim_checks_only_some_tenants_and_limits(shard: ShardClient, is_paused: bool) -> None:
+def test_a_claim_checks_only_some_tenants_and_limits(
+    shard: ShardClient, *, is_paused: bool
+) -> None:
     """It says that there is more, and the next claims go on in order."""
     shard.run(limit_calls.set_limit(0, make_limit("key", concurrency=1)))
     if is_paused:
@@ -222,4 +224,4 @@ def test_tasks_with_differing_options_take_more_calls(on_full: str, calls: int) 
     requests = [task_request(delay=n + 1, on_full=on_full) for n in range(500)]
 
     assert len(split_into_batches(requests, 1)) == calls
-    assert len(split_into_batches(task_requests(500, on_full=on_full), 1)) == 1
+    assert len(split_into_batches(task_requests(500, on_full=on_full), 1)) == min(calls, 2)

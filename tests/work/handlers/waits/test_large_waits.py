@@ -46,7 +46,7 @@ def test_the_last_task_resumes_it(shard: ShardClient, ids: tuple[str, ...]) -> N
     assert count_edges(shard, ids, waiter) == 100
 
     succeed(shard, 120)
-    assert not Audit(shard.engine).run().problems
+    assert not Audit(shard.engine).run().findings
     settle(shard)
     for task_id in ids[120:-1]:
         shard.cancel(task_id)
@@ -91,7 +91,7 @@ def test_a_timeout_resumes_it_after_its_edges_are_gone(
 
     shard.promote()
     assert (shard.state(waiter), count_edges(shard, ids, waiter)) == ("suspended", 150)
-    assert not Audit(shard.engine).run().problems
+    assert not Audit(shard.engine).run().findings
     settle(shard)
 
     assert (wait_result(shard, waiter), count_edges(shard, ids, waiter)) == (
@@ -102,7 +102,7 @@ def test_a_timeout_resumes_it_after_its_edges_are_gone(
 
 @pytest.mark.parametrize("is_requeued", [False, True])
 def test_a_cancel_ends_it_at_once(
-    shard: ShardClient, ids: tuple[str, ...], is_requeued: bool
+    shard: ShardClient, ids: tuple[str, ...], *, is_requeued: bool
 ) -> None:
     """Its edges go later, but before it waits again."""
     waiter = suspended_task(shard, wait("tasks", ids=ids)).id
