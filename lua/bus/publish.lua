@@ -77,8 +77,7 @@ end
 
 -- Lists a stream as unread for all groups of its channel, or begins that. Then the call ends with this batch.
 local function announce(channel, stream, added)
-  local MANY = 250
-  if channel.group_count > MANY or announcement ~= '' then
+  if channel.group_count > MANY_GROUPS or announcement ~= '' then
     if announcement == '' then announcement = stream .. ' ' .. added[1] end
     return redis.call('HSET', KEYS[1] .. 'bus:announcements', announcement, '0')
   end
@@ -164,8 +163,8 @@ local function prepare(name, lane, amount)
       create_lane(channel, lane, channel.group_states)
       if budget == before or budget >= cost then return cost end
     end
+    only_prepared = is_first
   end
-  only_prepared = is_first
   redis.call('ZADD', KEYS[1] .. 'bus:channels', 'NX', moment, name) -- for bus/cleanup, if no call follows
 end
 

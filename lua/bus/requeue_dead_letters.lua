@@ -41,7 +41,10 @@ local function requeue(id)
   local added = redis.call('XADD', KEYS[1] .. 'bus:s:' .. stream, '*', 'h', letter.h, 'b', letter.b, 'c', letter.c)
   set_pending_acks(channel, letter.l, { added }, #groups)
   log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { letter.h })
-  for group in pairs(group_states) do mark_unread(group, stream, 1) end
+  if #groups > MANY_GROUPS then -- the consumers that wake up tell the others
+    redis.call('HSET', KEYS[1] .. 'bus:announcements', stream .. ' ' .. added, '0')
+  end
+  for i = 1, math.min(#groups, MANY_GROUPS) do mark_unread(groups[i], stream, 1) end
   channel.published, channel.filled = channel.published + 1, true
   local size = #letter.h + #letter.b + ENTRY_BYTES
   channel.b, channel.largest = channel.b + size, math.max(channel.largest, size)

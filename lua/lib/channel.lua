@@ -11,7 +11,7 @@ HASH bus:ch:<channel>
   max, bytes  the capacity, see bus/set_channel_capacity
   in, out     messages published and removed since the channel was created
   wc, wn, wl  when a publisher of a lane last found the channel full, in milliseconds
-  checked     when its groups were last checked, if they are many: see lib/drop_inactive_groups
+  checked, checks  when its groups were last checked, if they are many, and how often: see lib/drop_inactive_groups
 HASH bus:channel-groups:<channel>: its groups, marked + or, when they are being removed, -
 HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not acknowledged it yet, for entries that
   more than one group gets; an entry that is not listed waits for one.

@@ -4,9 +4,13 @@ lib/evict_messages: makes dead letters of low messages that nobody holds, to mak
 Defines evict_low; needs lib/channel, lib/group, lib/delivery_log and lib/dead_letter_message.
 ]]
 --- @include lib/unread_groups
+local holding, lookups_left = nil, 1000 -- groups that may hold an entry, those that held the last one first
 local function is_held(channel, id)
-  for group in pairs(channel.group_states) do
-    if redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, 'l' .. channel.name .. ' ' .. id) then return true end
+  for at, group in ipairs(holding) do
+    if redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, 'l' .. channel.name .. ' ' .. id) then
+      holding[1], holding[at], lookups_left = group, holding[1], lookups_left - at
+      return true
+    end
   end
   return false
 end
@@ -17,12 +21,14 @@ local function evict_low(channel, lane, size, has_room)
   local PAGE, SCAN_MAX = read_limit(channel.name, 4), 200
   if budget <= 0 then return nil end
   local key, from, scanned = KEYS[1] .. 'bus:s:l' .. channel.name, '-', 0
-  while scanned < SCAN_MAX and string.find(channel.lanes, 'l', 1, true) do
+  while scanned < SCAN_MAX and lookups_left > 0 and string.find(channel.lanes, 'l', 1, true) do
     local page = redis.call('XRANGE', key, from, '+', 'COUNT', PAGE)
     for _, entry in ipairs(page) do
+      local unread -- a group that has not read an entry holds no later one either
+      if not holding then unread, holding = unread_groups(key, entry[1]) end
       if not is_held(channel, entry[1]) then
         add_dead_letter('', channel.name, 'l', 'shed', 0, entry[2])
-        local groups = table.concat(unread_groups(key, entry[1]), ',')
+        local groups = table.concat(unread or unread_groups(key, entry[1]), ',')
         log_deliveries('dead', 'l' .. channel.name, groups, { entry[1] }, { entry[2][2] }, 'shed')
         redis.call('XDEL', key, entry[1])
         redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, 'l' .. entry[1])

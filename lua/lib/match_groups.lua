@@ -7,7 +7,7 @@ it is published to and when it is cleaned up. HASH bus:patterns has the patterns
 are its participants.
 ]]
 --- @include lib/work_budget
-local index_ranges = {}
+local index_ranges, MANY_GROUPS = {}, 250 -- more are told of a message by lib/announcement
 
 -- Brings a channel up to date, and returns its groups: group -> '+' or '-'. Nothing is stored for a channel without any.
 -- Returns nil if the budget has ended before all new groups were added: then nothing may be published to it yet.

@@ -17,6 +17,7 @@ from coordq.coordination.plans import calls as plan_calls
 from coordq.engine.call import Call
 from coordq.fleet.bus.calls import listener_registry, publish, question_cycle, receive
 from coordq.fleet.bus.calls.consumer_group import new_group, unsubscribe
+from coordq.fleet.bus.model import encode_message
 from coordq.fleet.bus.sessions.calls import PEOPLE_MAX
 from coordq.fleet.supervisor import calls, election_mode, spawner_registry, stored_settings
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
@@ -140,6 +141,19 @@ async def topics(w: World) -> None:
         await bus.publish(f"{w.name}.causal", 0, causal=coordq.CausalContext())
         await inbox.ack_many(await inbox.receive_many())
     await bus.delete_group(w.name)
+
+
+@scenario
+async def full_topic(w: World) -> None:
+    """A full channel that all groups read: a message is refused, one is shed, and is requeued."""
+    bus, topic = w.client.bus, f"orders.{w.name}"
+    await bus.add_group(new_group(w.name, topic))
+    await bus.set_channel_capacity(topic, max_entries=1, max_bytes=2**20)
+    await bus.publish(topic, 0, priority="low")
+    await w.run(publish.publish(0, [encode_message(topic, 1)], mode="reject", nonce=f"r{w.name}"))
+    await w.run(publish.publish(0, [encode_message(topic, 2)], mode="shed", nonce=f"s{w.name}"))
+    await bus.dead_letters.requeue((await bus.dead_letters.list(limit=1))[0].id)
+    await w.run(unsubscribe(0, w.name))
 
 
 @scenario

@@ -228,6 +228,24 @@ def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
     assert not list(bus.keys_of_shard("bus:announcements"))
 
 
+def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> None:
+    """To refuse a message, to shed one past those that are held, and to requeue that."""
+    many_groups(bus, 600)
+    bus.set_capacity("t", 5)
+    bus.publish("t", *range(4), priority="low")
+    bus.publish("t", "fills it")
+    bus.receive("g7", want=4)
+
+    refused = measure(bus.engine, publishing("t", mode="reject"))
+    shed = measure(bus.engine, publishing("t", mode="shed"))
+    (letter,) = bus.dead_letters()
+    call = requeue_dead_letters(0, [letter.id.partition("/")[2]], nonce=nonce())
+    requeued = measure(bus.engine, call)
+
+    assert (refused.result[0].full, shed.result[0].full, requeued.result) == (True, False, 1)
+    assert max(refused.commands, shed.commands, requeued.commands) < 400
+
+
 def test_a_consumer_of_many_groups_receives_in_pages(bus: BusShard) -> None:
     """The most urgent message comes first, and a missing group is still reported."""
     names = [*many_groups(bus, 200), "missing"]

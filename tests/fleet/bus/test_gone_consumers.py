@@ -65,6 +65,22 @@ def test_a_publisher_removes_a_silent_nameless_group(
     assert bus.receive_bodies("g") == ([2] if alive else [2, 3, 4])
 
 
+def test_silent_groups_are_checked_a_page_at_a_time(bus: BusShard) -> None:
+    """All get their turn."""
+    bus.set_capacity("t.x", 1)
+    for number in range(250):
+        bus.new_group(f"observer{number}", "t.*", ephemeral=True)
+    bus.publish("t.x", 0)
+    left = []
+    for _ in range(6):
+        bus.pass_time(61_000)
+        bus.publish("t.x", 1, mode="reject")
+        left.append(bus.execute("HLEN", f"{bus.root}bus:groups"))
+
+    assert left[0] >= 150
+    assert left[-1] == 0
+
+
 def test_many_silent_groups_are_removed_too(bus: BusShard) -> None:
     """So many are not checked for each refused message, and must not stay for that."""
     bus.set_capacity("t.x", 1)
