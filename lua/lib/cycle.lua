@@ -5,7 +5,7 @@ Edges lead from a task to those that wait for its end: edges in its option e, th
 to its alternative (option k). Only waiting tasks can be part of a cycle, so the search follows waiting and suspended
 tasks only, and all of one distance at a time.
 
-A search for a handler's wait that exceeds lib/follow_up_budget starts again through the due member w<from><origin>, when
+A search for a handler's wait that exceeds lib/follow_up_budget starts again through the due member v<from><origin>, when
 the task is suspended. HASH cycle-search:<from><origin> has for each task that it has reached the one that this waits for,
 and LIST cycle-search:<from><origin>:next those whose children it has not looked at yet.
 
@@ -79,10 +79,10 @@ local function begin_long_search(from, behind, search)
   redis.call('UNLINK', key, key .. ':next')
   redis.call('HSET', key, from, '', 'behind', behind, 'search', search, 'skipped', 0)
   redis.call('RPUSH', key .. ':next', from)
-  redis.call('ZADD', KEYS[1] .. 'due', now, 'w' .. name)
+  redis.call('ZADD', KEYS[1] .. 'due', now, 'v' .. name)
 end
 
--- The due member w<name> was reached. is_waiting: whether the origin still does. Returns the path of a cycle from the
+-- The due member v<name> was reached. is_waiting: whether the origin still does. Returns the path of a cycle from the
 -- origin back to it, or nil. The middle of a long path is left out.
 local function continue_long_search(name, is_waiting, probe_sender)
   local PATH_MAX, key, origin, path = 200, KEYS[1] .. 'cycle-search:' .. name, string.sub(name, -22), nil
@@ -109,7 +109,7 @@ local function continue_long_search(name, is_waiting, probe_sender)
   end
   if id and not path and redis.call('HLEN', key) < CYCLE_TASKS_MAX then
     redis.call('HSET', key, 'skipped', skipped)
-    redis.call('ZADD', KEYS[1] .. 'due', now, 'w' .. name)
+    redis.call('ZADD', KEYS[1] .. 'due', now, 'v' .. name)
     return nil
   end
   redis.call('UNLINK', key, key .. ':next')

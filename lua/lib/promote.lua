@@ -6,10 +6,11 @@ Members of ZSET due, scored in milliseconds:
   x<id>     its queue timeout ends
   y<id>     its total timeout ends
   z<id>     its wait ends
+  w<id>     the next edges of its wait for tasks are added or removed, see lib/suspend
   h<id>     it loses the limit slots that it kept for a restart
   g<id>     its permit is checked, see lib/shared_limits
   o<id>     it asks other shards again for the tasks that it waits for, see lib/remote_waits
-  w<id><id> a long search for a cycle goes on, see lib/cycle
+  v<id><id> a long search for a cycle goes on, see lib/cycle
   l<slot>   tasks that wait for a limit may run
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
@@ -55,6 +56,13 @@ local function run_due()
     get_waits().time_out(task)
   end
 
+  local function continue_wait(task)
+    local path = get_waits().next_page(task)
+    if not path then return end
+    remove_from_backlog(task)
+    end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+  end
+
   local function pass_total_timeout(task)
     if string.find('qdwp', task.state, 1, true) then
       remove_from_backlog(task)
@@ -93,7 +101,7 @@ local function run_due()
       get_limits().shared().check_permit(id)
     elseif kind == 'o' then
       get_waits().check_remote(id, task)
-    elseif kind == 'w' then
+    elseif kind == 'v' then
       local waits = get_waits()
       local path = waits.continue_long_search(string.sub(member, 2), task and task.state == 'p', waits.probe_sender)
       if path then
@@ -114,6 +122,7 @@ local function run_due()
       if kind == 'x' then expire_in_queue(task)
       elseif kind == 'y' then pass_total_timeout(task)
       elseif kind == 'z' then time_out_wait(task)
+      elseif kind == 'w' then continue_wait(task)
       elseif kind == 'h' then get_limits().stop_keeping(task)
       elseif task.state == 'd' then promote_one(task) end
     elseif kind == '' or kind == 'z' then

@@ -14,13 +14,13 @@ local function repair_lease(member)
 end
 
 local function repair_due(member)
-  if #member == 23 and string.find(member, '^[sf]') then return end -- these check by themselves what is left to do
+  if #member == 23 and string.find(member, '^[sfw]') then return end -- these check by themselves what is left to do
   local slot = string.match(member, '^l(.+)$')
   if slot and (zset_has('pauses', slot) or redis.call('EXISTS', KEYS[1] .. 'limit-waiting:' .. slot) == 1) then
     return
   end
   if slot and redis.call('EXISTS', KEYS[1] .. 'limit-remote:' .. slot) == 1 then return end
-  if string.find(member, '^[gow]') then return end -- about a task of another shard, or a search; it ends by itself
+  if string.find(member, '^[gov]') then return end -- about a task of another shard, or a search; it ends by itself
   local task = load_record(string.sub(member, -22))
   local limit = #member > 22
   local alive = task and not string.find('sfc', task.state, 1, true)

@@ -21,6 +21,7 @@ PAGE_STEPS_MAX: Final = 100
 """Steps in one call."""
 PAGE_BYTES_MAX: Final = 128 * 1024
 """A page ends when its arguments and edges reach this size."""
+STEP_BYTES_MIN: Final = PAGE_BYTES_MAX // PAGE_STEPS_MAX + 1
 EDGE_BYTES: Final = 300
 """What an edge counts as, so that a page has at most about 400."""
 SPEC_EDGES_MAX: Final = 8
@@ -112,9 +113,7 @@ def encode_spec(
 
 def _size_of(part: PlannedStep | _Edge) -> int:
     if isinstance(part, PlannedStep):
-        return max(
-            len(part.args) + len(part.template.spec_line), PAGE_BYTES_MAX // PAGE_STEPS_MAX + 1
-        )
+        return max(len(part.args) + len(part.template.spec_line), STEP_BYTES_MIN)
     return EDGE_BYTES + (len(part[1].condition.text) if part[1].condition else 0)
 
 

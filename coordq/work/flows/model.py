@@ -18,6 +18,8 @@ STEPS_MAX: Final = 100_000
 """Steps of one flow."""
 EDGES_INTO_MAX: Final = 10_000
 """Parents of one step."""
+AFTER_MAX: Final = 50
+"""Existing steps that an addition to a running flow comes after; one script changes them all."""
 CALLBACKS_MAX: Final = 100
 """Callbacks of one flow; one script starts them all."""
 OUTCOMES: Final = ("success", "failure", "always")

@@ -7,7 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+import coordq
+from coordq.errors import InvalidFlow
 from coordq.work.flows import calls
+from coordq.work.flows.model import AFTER_MAX
 from coordq.work.flows.status.calls import get_graph_page
 from tests.work.flows.flow_client import FlowClient, after, plan, step
 from tests.work.flows.test_staging import add_calls, run_all, run_ready
@@ -67,7 +70,7 @@ def test_edges_from_existing_steps_are_staged(flows: FlowClient, how: str) -> No
 
 
 def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) -> None:
-    """Later pages of edges use the verdicts of the first, so they do not notice a planted change."""
+    """Later pages of edges use the verdicts of the first, and miss a planted change."""
     first = step("first")
     children = [step(f"c{n}", after(first, when=f"n == {n % 2}")) for n in range(120)]
     flows.start(first, *children)
@@ -111,3 +114,18 @@ def test_a_long_search_for_a_cycle_continues_in_later_calls(
         assert task.error["path"][:3] == [first.id, last.id, between[-1].id]
         assert task.error["path"][-1] == first.id
     assert not [key for key in flows.shard.keys_of_shard() if "cycle-search" in key]
+
+
+def test_an_addition_comes_after_a_limited_number_of_steps(redis_url: str, namespace: str) -> None:
+    """One call changes all of them."""
+    flow, added = coordq.Flow("wide"), coordq.Flow("added")
+    keys = [f"s{n}" for n in range(AFTER_MAX + 1)]
+    for key in keys:
+        flow.task("job", key=key)
+    added.task("job", key="new")
+
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        handle = client.flows.run(flow)
+        with pytest.raises(InvalidFlow, match="after= takes 50"):
+            client.flows.add_tasks(handle.id, added, after=keys)
+        assert list(client.flows.add_tasks(handle.id, added, after=keys[1:])) == ["new"]

@@ -27,7 +27,7 @@ from coordq.errors import (
 )
 from coordq.work.flows import calls
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
-from coordq.work.flows.model import CALLBACKS_MAX, Edge, FlowPlan
+from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, Edge, FlowPlan
 from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_steps
@@ -249,7 +249,7 @@ class FlowsAPI(APIBase):
     def add_tasks(self, flow_id: str, flow: Flow, *, after: Any = ()) -> dict[str, str]:
         """Adds the tasks of another flow to a running one. Returns their ids by key.
 
-        after: keys or ids of existing tasks that must succeed before the first new ones start.
+        after: keys or ids of up to 50 existing tasks that must succeed before the new ones start.
 
         Raises Refused (flow-ended), FlowNotFound, and InvalidFlow for a key that exists already.
         """
@@ -258,6 +258,8 @@ class FlowsAPI(APIBase):
         roots = tuple(
             Edge(_member(view, one)) for one in ((after,) if isinstance(after, str) else after)
         )
+        if len(roots) > AFTER_MAX:
+            raise InvalidFlow(f"after= takes {AFTER_MAX} tasks: add a join for each group first.")
         added = sum(bool(step.callback_on) for step in made.steps)
         if added and added + sum(step.is_callback for step in view.steps) > CALLBACKS_MAX:
             raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
