@@ -242,7 +242,7 @@ local function add_edges(parent, texts, at_once)
   if string.find(task.flags .. last.flags, 'y', 1, true) or is_open and not string.find(last.flags, 'z', 1, true) then return end
   if is_step then
     local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent, last.id))
-    if own or of_last and not string.find(of_last, ' l', 1, true) then return end -- their list is still being fired
+    if own or of_last and not string.find(of_last, '^%d+ l') then return end -- their list is still being fired
     if is_open or texts.key or #at_once + #texts > work_left then return table.insert(at_once.paged, { task, before }) end
   end
   for _, text in ipairs(texts) do at_once[#at_once + 1] = { task = last, text = text } end

@@ -82,8 +82,8 @@ local function begin_long_search(from, behind, search)
   redis.call('ZADD', KEYS[1] .. 'due', now, 'v' .. name)
 end
 
--- The due member v<name> was reached. is_waiting: whether the origin still does. Returns the path of a cycle from the
--- origin back to it, or nil. The middle of a long path is left out.
+-- The due member v<name> was reached. is_waiting: whether the origin still does. Returns the path of a cycle, which
+-- ends at the origin, or nil. The middle of a long path is left out.
 local function continue_long_search(name, is_waiting, probe_sender)
   local PATH_MAX, key, origin, path = 200, KEYS[1] .. 'cycle-search:' .. name, string.sub(name, -22), nil
   local behind, search, skipped = unpack(redis.call('HMGET', key, 'behind', 'search', 'skipped'))
@@ -114,5 +114,5 @@ local function continue_long_search(name, is_waiting, probe_sender)
   end
   redis.call('UNLINK', key, key .. ':next')
   for other in string.gmatch(path and behind or '', '%w+') do path[#path + 1] = other end
-  return path and { origin, unpack(path) }
+  return path
 end

@@ -56,8 +56,7 @@ local function run_due()
     get_waits().time_out(task)
   end
 
-  local function continue_wait(task)
-    local path = get_waits().next_page(task)
+  local function fail_for_cycle(task, path)
     if not path then return end
     remove_from_backlog(task)
     end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
@@ -102,12 +101,8 @@ local function run_due()
     elseif kind == 'o' then
       get_waits().check_remote(id, task)
     elseif kind == 'v' then
-      local waits = get_waits()
-      local path = waits.continue_long_search(string.sub(member, 2), task and task.state == 'p', waits.probe_sender)
-      if path then
-        remove_from_backlog(task)
-        end_task(task, 'f', cjson.encode(waits.cycle_error(path)), 'dependency-cycle')
-      end
+      local is_waiting = task and string.find('wp', task.state, 1, true) or is_on_other_shard(id)
+      fail_for_cycle(task, get_waits().continue_long_search(string.sub(member, 2), is_waiting, get_waits().probe_sender))
     elseif kind == 'c' then
       cancel_unneeded(id)
     elseif kind == 'r' then
@@ -122,7 +117,7 @@ local function run_due()
       if kind == 'x' then expire_in_queue(task)
       elseif kind == 'y' then pass_total_timeout(task)
       elseif kind == 'z' then time_out_wait(task)
-      elseif kind == 'w' then continue_wait(task)
+      elseif kind == 'w' then fail_for_cycle(task, get_waits().next_page(task))
       elseif kind == 'h' then get_limits().stop_keeping(task)
       elseif task.state == 'd' then promote_one(task) end
     elseif kind == '' or kind == 'z' then

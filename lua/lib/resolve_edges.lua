@@ -13,16 +13,16 @@ local function make_edge_resolver(count_for_flow)
   local records, pushed, due, delayed_queues = {}, {}, {}, {}
   local resolver = { ending_of = ending_of }
 
-  -- A large result is not read again for the next page of edges: parent.verdicts has "<digest of a condition><+ or ->".
+  -- A large result is not read again for later edges: parent.verdicts has "\n<condition>\t<+ or ->" of the last ones.
   local function holds_for(tree, parent)
-    local VERDICTS_MAX, digest = 10, string.sub(redis.sha1hex(tree), 1, 20)
-    local known = string.match(parent.verdicts or '', digest .. '([+-])')
-    if known then return known == '+' end
+    local VERDICTS_BYTES, verdicts, entry = 8200, parent.verdicts or '', '\n' .. tree .. '\t'
+    local _, at = string.find(verdicts, entry, 1, true)
+    if at then return string.sub(verdicts, at + 1, at + 1) == '+' end
     if string.sub(parent.outcome or '', 1, 1) == '@' then -- see lib/outcome
       parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
     end
     local holds = condition_holds(tree, parent.outcome)
-    parent.verdicts = string.sub((parent.verdicts or '') .. digest .. (holds and '+' or '-'), -21 * VERDICTS_MAX)
+    parent.verdicts = string.sub(verdicts .. entry .. (holds and '+' or '-'), -VERDICTS_BYTES)
     return holds
   end
 

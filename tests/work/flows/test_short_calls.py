@@ -111,7 +111,7 @@ def test_a_long_search_for_a_cycle_continues_in_later_calls(
     task = flows.shard.task(first.id)
     assert task.reason == ("dependency-cycle" if is_cycle else None)
     if task.error:
-        assert task.error["path"][:3] == [first.id, last.id, between[-1].id]
+        assert task.error["path"][:2] == [last.id, between[-1].id]
         assert task.error["path"][-1] == first.id
     assert not [key for key in flows.shard.keys_of_shard() if "cycle-search" in key]
 
