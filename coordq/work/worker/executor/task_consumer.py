@@ -346,16 +346,17 @@ class TaskConsumer:
         """Make one call: it commits outcomes, and claims as many tasks."""
         batch = self._next_batch()
         probes, self._probes = self._probes, []
-        extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
+        is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
+        is_requested = probes or (self._claim_requested and not is_full)
+        extra = self._slots.reserve(self._context.chunk) if is_requested else 0
         is_sharded = self._context.engine.shards > 1
         # A claim would probably find nothing. If it would, a wake-up follows; but none does for a
         # task that became due while no slot was free.
         is_waiting = self._blocked and self._slots.free > 0
         is_idle = is_waiting and len(batch) == 1 and _cost_of(batch[0]) == 1
-        is_full = batch and len(batch[-1][1].body) >= PAGE_BYTES  # large arguments come separately
         skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
         want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
-        self._claim_requested = False
+        self._claim_requested = self._claim_requested and not is_requested
         finished = request = None
         try:
             if want:
