@@ -205,6 +205,7 @@ end
 -- Appends a LIST to another one, or prepends that one if it is shorter. Returns the length that `to` had.
 local function move_list(from, to)
   local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
+  work_left = work_left - math.min(amount, before) / 100
   if amount > before then
     for left = before, 1, -2000 do redis.call('LPUSH', from, unpack(redis.call('RPOP', to, math.min(left, 2000)))) end
     redis.call('RENAME', from, to)

@@ -14,6 +14,7 @@ from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from tests.work.shard_client import task_request
+from tests.work.tasks.retention.spawn_helpers import run_due
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
 CHILD = SpawnRequest("job", {}, "child", has_key=True, after=(), options={})
@@ -84,6 +85,24 @@ def test_a_cycle_is_found(
     failed, *_ = (one.id for one in ring if shards.state(one.id) == "failed")
     error = shards[failed].task(failed).error or {}
     assert sorted(error["path"]) == sorted(one.id for one in ring)
+
+
+def test_a_long_search_for_a_cycle_goes_on_to_other_shards(shards: ShardedNamespace) -> None:
+    """Many tasks wait for a task in the middle of the cycle, so its shard needs several calls."""
+    last, middle, first = start(shards, 0, 1, 2)
+    shards.client.tasks.enqueue_many([("job", {})] * 200, depends_on=middle.id)
+    wait(shards, middle, first)
+    wait(shards, last, middle)
+    shards.deliver()
+    run_due(shards[middle.id])
+
+    wait(shards, first, last)
+    shards.deliver()
+    run_due(shards[middle.id])
+    shards.deliver()
+
+    error = shards[last.id].task(last.id).error or {}
+    assert error["path"] == [middle.id, first.id, last.id]
 
 
 @pytest.mark.parametrize(("outcome", "state"), [("succeeded", "ready"), ("failed", "cancelled")])
