@@ -14,13 +14,8 @@ Returns  1  the task was resumed, by this call or an earlier one for this messag
 
 tasks/send_signal would resume the tasks of all callers.
 ]]
---- @include lib/clock
---- @include lib/record
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
---- @include lib/suspend
 --- @include lib/finalize_task
 local message = KEYS[1] .. 'a2a:message:' .. ARGV[2]
 -- first, as Redis allows it at maxmemory: input lets a task end

@@ -8,9 +8,6 @@ ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they stay known, and are offline
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')

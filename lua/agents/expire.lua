@@ -9,10 +9,7 @@ ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 --- @include lib/pages
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full

@@ -9,9 +9,6 @@ ARGV[2]  load      0 idle to 1 busy, as text; "" when unknown
 Returns  how long it counts as online from now on, ms; 0: no such agent is known, register it; -1: workers host it,
          and their heartbeats count
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 local name = ARGV[1]
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full

@@ -14,9 +14,6 @@ Returns  {verdict, number}
          unknown   there is no such agent
          an error WRONGSTORE <url>: that consensus store keeps the overrides
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 --- @include lib/election_mode
 local refused = wrong_store_error('')

@@ -17,9 +17,6 @@ Returns  {verdict, number}
 
 Called again with the same profile it returns ok, whatever is expected, because that may be a repeated call.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 local name, profile, expected = ARGV[1], ARGV[2], ARGV[5]
 redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full

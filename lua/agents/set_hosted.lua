@@ -14,9 +14,6 @@ Returns  {cursor, {how many of them are new or have changed}}; -1 when the regis
 When two workers describe an agent differently, the last call counts: this happens while a new version of the agent
 is rolled out.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 local from, worker, names, mine = tonumber(table.remove(ARGV)), ARGV[1], {}, {}
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full

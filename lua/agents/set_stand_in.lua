@@ -12,9 +12,6 @@ Returns  ok         also when it was so before
          nobody     the second is not known
          circle     the first already stands in for the second, perhaps through others
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 local name, by, who = ARGV[1], ARGV[2], ARGV[3]
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full

@@ -12,9 +12,6 @@ Returns  {verdict, number}
          unknown   there is no such agent
          an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus store
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 --- @include lib/election_mode
 local name = ARGV[1]

@@ -15,9 +15,6 @@ Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, wi
          own       1 when it has thresholds of its own
          thresholds see lib/breaker
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/breaker
 local MOST, PAGE, cursor = 1000, 50, table.remove(ARGV)
 local index = KEYS[1] .. 'breakers'

@@ -11,9 +11,6 @@ ARGV[4]  why       text on one line
 
 Returns  1 when something was changed, else 0
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/breaker
 local what = ARGV[2]
 local breaker = load_breaker(ARGV[1])

@@ -20,9 +20,6 @@ Returns  {state, forced, wait_ms, allowed, token, thresholds}
          token     if this is a trial call, to be sent with its outcome; else ""
          thresholds see lib/breaker
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/breaker
 local REMEMBERED_MS, ASK_AGAIN_MS = 60000, 1000
 local subject, nonce, token, outcome = ARGV[1], ARGV[2], ARGV[6], ARGV[7]

@@ -10,9 +10,6 @@ Returns  1 when something was changed, else 0
 
 The counters of its window are deleted, because the window may have another length; its state stays.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/breaker
 local breaker = load_breaker(ARGV[1])
 local text = ARGV[2] ~= '' and ARGV[2] or nil

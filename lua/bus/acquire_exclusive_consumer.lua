@@ -18,8 +18,6 @@ Other consumers are not kept from receiving: this is for those that need to be a
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
 --- @include lib/acknowledge
 local group, consumer, lease_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local key, HELD_MAX = KEYS[1] .. 'bus:exclusive-consumer:' .. group, 1000

@@ -21,9 +21,7 @@ again at once; its name is removed when it holds nothing.
 ]]
 -- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/event
 --- @include lib/leader_event
 --- @include lib/pages
 --- @include lib/channel

@@ -13,8 +13,6 @@ Returns  how many were extended; the others were delivered to another consumer, 
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
 --- @include lib/acknowledge
 local consumer, held, at = ARGV[1], 0, 3
 

@@ -9,7 +9,6 @@ ARGV[3...]         up to 100 groups
 
 Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
 ]]
---- @include lib/clock
 --- @include lib/group
 --- @include lib/listener_delivery
 --- @include lib/unread_groups

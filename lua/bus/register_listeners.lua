@@ -25,7 +25,6 @@ bring a deleted group back by a renewal. It is removed when its lease has ended,
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/clock
 --- @include lib/group
 --- @include lib/group_versions
 --- @include lib/save_group

@@ -10,8 +10,6 @@ Returns  for each entry 1, or 0 when the consumer does not hold it any more
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
 --- @include lib/acknowledge
 local consumer, started = ARGV[1], {}
 

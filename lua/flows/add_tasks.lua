@@ -33,12 +33,6 @@ Returns  {"ok"}    also for what an earlier call did: steps and edges that exist
 A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a cycle. The
 parent of a new task may be on another shard, see lib/remote_waits; if it does not exist, it counts as cancelled.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 --- @include lib/add_flow_tasks

@@ -17,15 +17,7 @@ From the first call on nothing is added to the flow, and it will end as cancelle
 Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
 due member f<flow> continues.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
---- @include lib/cancel
 local CALLER_MS = 1000
 local flow, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local key = KEYS[1] .. 'flow:' .. flow

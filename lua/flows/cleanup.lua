@@ -14,7 +14,6 @@ Returns  {tasks, flows, due_in_ms}
 ZSET flows:ended says when: for a flow that has ended, its ttl_s later; for one that was never started, an hour
 after its first page was staged.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/delete_flow
 local refused = stale_epoch_error(ARGV[1])

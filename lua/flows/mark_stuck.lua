@@ -14,7 +14,6 @@ Returns  1 an event "flow-stuck" was written; 0 it was written before, or the fl
 The field stuck of the flow is "<moved> <sign> <words>". It counts until the flow changes.
 ]]
 --- @include lib/epoch
---- @include lib/event
 --- @include lib/leader_event
 -- first, as Redis allows it at maxmemory: a full Redis may be the reason
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -15,12 +15,6 @@ Returns  {"more"}    the call should be repeated
 lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
 member r<flow> does, CALLER_MS after the last call.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 local CALLER_MS = 5000
 local flow, nonce, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])

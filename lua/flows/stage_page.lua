@@ -25,9 +25,7 @@ Returns  "ok"      also when the page, or the whole flow, was there already
 Limits of queues do not count here: a flow is accepted as a whole, or not at all.
 ]]
 --- @include lib/layout
---- @include lib/clock
 --- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/read_only
 --- @include lib/add_flow_tasks

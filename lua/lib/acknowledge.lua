@@ -4,6 +4,8 @@ lib/acknowledge: ends the delivery of messages to a group: acknowledged, or made
 Groups can also read the stream events, as streams whose names begin with e. Its entries are never deleted here,
 because others read them too.
 ]]
+--- @include lib/channel
+--- @include lib/group
 --- @include lib/dead_letter_message
 --- @include lib/delivery_log
 local function stream_key(stream)

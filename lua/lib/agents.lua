@@ -17,6 +17,8 @@ Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-work
 external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside workers, HASH offline-agents since when agents are
 offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is replaced.
 ]]
+--- @include lib/clock
+--- @include lib/leader_event
 --- @include lib/work_budget
 local AGENTS_MAX = 10000
 local new_revision = nil

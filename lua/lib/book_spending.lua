@@ -1,11 +1,7 @@
 --[[
 lib/book_spending: books what a run has spent against the limits of its task. Shared by limits/spend and tasks/store_step.
 ]]
---- @include lib/clock
---- @include lib/record
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/limit_state
 -- member: "id|fence". total: all that this run has spent so far.

@@ -18,6 +18,8 @@ trial calls when half-open.
 `coordq/fleet/breakers/model.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
 written. A breaker that was not written for a day expires, unless it is forced or has its own thresholds.
 ]]
+--- @include lib/clock
+--- @include lib/leader_event
 local THRESHOLDS = '5 0.5 5 60000 30000 3'
 local TENTHS, KEPT_MS = 10, 86400000
 

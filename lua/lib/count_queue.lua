@@ -4,6 +4,7 @@ lib/count_queue: counts the tasks of a queue where they are listed.
 Ready tasks are in ready lists or wait for a limit, scheduled ones are in due, running ones in lease. An entry is
 only a hint, and the record decides. A task may have several entries in its list, and counts once.
 ]]
+--- @include lib/make_ready
 -- Returns a text that changes with every transition of one of the queue's tasks. No combination of these counters
 -- comes back: a task that leaves `ready` and returns to it has been started.
 local function queue_token(queue)

@@ -7,6 +7,8 @@ Shared by tasks/enqueue, tasks/enqueue_shedding and schedules/fire, whose header
 A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
 but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
 ]]
+--- @include lib/event
+--- @include lib/ready_lists
 local ARGS_INLINE_MAX = 2048
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_state
 local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')

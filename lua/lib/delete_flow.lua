@@ -3,12 +3,6 @@ lib/delete_flow: deletes a flow with all its tasks, a page a call.
 
 A task that something outside the flow needs goes later, see lib/retention.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 -- limit: how many tasks to delete. Returns "more", "done" (also when there is no such flow), or the state
 -- that does not allow it; and how many tasks were deleted.

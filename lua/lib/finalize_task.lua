@@ -7,6 +7,8 @@ requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while th
 The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
+--- @include lib/event
+--- @include lib/make_ready
 --- @include lib/checkpoints
 --- @include lib/ended
 --- @include lib/limit_state

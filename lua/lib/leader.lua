@@ -5,7 +5,6 @@ STRING leader, `<name> <epoch> <since_ms> <settings>`, expires with the leader's
 `<name>` or `<name> resigned`, still names the last winner after that, and STRING leader-seen says when it last led.
 ]]
 --- @include lib/clock
---- @include lib/event
 --- @include lib/leader_event
 local FORGOTTEN_MS = 3600000
 local KEPT_LEASES = 4

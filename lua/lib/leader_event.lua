@@ -4,6 +4,7 @@ lib/leader_event: writes an event that is not about a task's transition, with a 
 Each is an entry of its own, because subjects are names of any length, which lib/event would shorten. If the
 stream's key holds somebody else's data, the event is lost and the work goes on.
 ]]
+--- @include lib/event
 local function add_leader_event(epoch, kind, subject, detail)
   redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
     kind .. ' - - ' .. detail .. '\n' .. subject .. ',1,' .. epoch)

@@ -2,7 +2,6 @@
 lib/majority: notes that a process has reached both this shard and a majority of the voters.
 ]]
 --- @include lib/clock
---- @include lib/event
 --- @include lib/leader_event
 --- @include lib/election_mode
 --- @include lib/end_read_only

@@ -4,6 +4,8 @@ lib/make_ready: makes one task ready again, after a delay, a retry, a release or
 Its entry carries the moment, so that its age counts from now and not from its creation. At the head of its
 list it keeps its age instead, because it was there before.
 ]]
+--- @include lib/record
+--- @include lib/ready_lists
 local function encode_ms(ms)
   local DIGITS, text = '0123456789abcdefghijklmnopqrstuv', ''
   for _ = 1, 9 do

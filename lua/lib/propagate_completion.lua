@@ -24,7 +24,6 @@ Callbacks have no edges. Option E says at which outcome one runs, s or f, and is
 spawned; the field callbacks has their ids in a row. When only they are left, the field outcome is set, which nothing
 but a retry changes, and they are released or skipped. A callback with flag v still runs for the end before a retry.
 ]]
---- @include lib/ready_lists
 --- @include lib/make_ready
 
 local function make_flows()

@@ -17,6 +17,7 @@ day after its hour.
 Changes of counters are collected during a call and written once. The settings are one field, so that a
 queue without any costs one HGET.
 ]]
+--- @include lib/clock
 local settings_cache, counter_changes = {}, {}
 
 local function get_queue_settings(name)

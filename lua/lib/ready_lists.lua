@@ -15,6 +15,7 @@ Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, 
 Workers with too many queues or routes for that read the events instead, and STREAM wakeups for markers that come
 without an event. It exists only while there is such a worker.
 ]]
+--- @include lib/queue
 local function ready_ms_of(entry)
   return tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or 0
 end

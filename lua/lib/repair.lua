@@ -4,6 +4,7 @@ lib/repair: reports what an audit finds wrong, and repairs it unless the audit o
 A script that includes this has the caller's epoch in ARGV[1] and "repair" or "look" in ARGV[2]. Scripts are atomic
 and each leaves all keys consistent, so what looks wrong within one script is wrong, whatever goes on meanwhile.
 ]]
+--- @include lib/event
 local repairing = ARGV[2] == 'repair'
 local findings = {}
 

@@ -1,6 +1,7 @@
 --[[
 lib/repair_counters: sets a queue's counters to what was counted.
 ]]
+--- @include lib/repair
 -- actual: what was counted, by counter; those that could not be counted are missing.
 -- Waiting and suspended tasks have no index by queue, so their counters are corrected when the shard has none.
 local function repair_counters(queue, actual)

@@ -21,6 +21,7 @@ STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0
 ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup has to look at it
 ZSET bus:sessions:of:<name>: open sessions of a participant
 ]]
+--- @include lib/group
 local SESSION_FIELDS = { 'state', 'about', 'by', 'opened', 'closed', 'why', 'turn', 'bytes', 'turns', 'most', 'people',
   'order', 'next', 'idle', 'ttl', 'until' }
 

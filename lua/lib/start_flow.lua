@@ -3,12 +3,6 @@ lib/start_flow: starts a flow whose pages are complete.
 
 Arguments and results are those of flows/start. on_start: nil, or called before the first step can end.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 local function start_flow(on_start, flow, name, total, ttl_s, mailbox, about, force)

@@ -4,7 +4,6 @@ lib/topology: writes a version of the topology; shard 0 only.
 HASH topology holds v, at (ms), who, why and text; LIST topology:past the last 32 versions, newest first, each
 "<v> <at> <who>", why and text on three lines.
 ]]
---- @include lib/event
 --- @include lib/leader_event
 local HISTORY_MAX = 32
 

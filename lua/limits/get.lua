@@ -16,12 +16,6 @@ Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wak
          starts    how many may start now by its rate, up to 1,000; -1 when it has none
          wake_ms   from now until the next one may start; 0 at once, -1 when a task must end first
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 local MOST = 1000
 

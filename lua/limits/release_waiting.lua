@@ -8,12 +8,6 @@ ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor}
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/pages
 local name, state = ARGV[1], read_cursor(ARGV[2])

@@ -29,6 +29,5 @@ Returns  {'ok', new, state, body, warm, bytes, used, limit}
          {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}:
            nothing was stored
 ]]
---- @include lib/clock
 --- @include lib/memory
 --- @include lib/memory_add

@@ -5,6 +5,5 @@ KEYS[1]  root        prefix of every key of the shard
 
 Returns  how many were removed; 50 if more may be left
 ]]
---- @include lib/clock
 --- @include lib/memory
 return memory.expire(50)

@@ -15,7 +15,6 @@ ARGV[8...]           the 13 arguments of memory/add
 
 Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing was stored
 ]]
---- @include lib/clock
 --- @include lib/memory
 local function add_entry(ARGV)
 --- @include lib/memory_add

@@ -7,7 +7,6 @@ ARGV[1...]           ids, at most 50
 
 Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see lib/memory
 ]]
---- @include lib/clock
 --- @include lib/memory
 local BYTES_MAX = 262144
 local rows, bytes = {}, 0

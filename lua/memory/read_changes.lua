@@ -13,7 +13,6 @@ ARGV[1]  cursor      from the last call, or ''
 Returns  {status, cursor, ids}
          status      'done'; 'more' if further changes wait; 'lost', with the cursor of the newest change
 ]]
---- @include lib/clock
 --- @include lib/memory
 local PAGE, EXPIRE_MAX = 500, 50
 local _, expired = pcall(memory.expire, EXPIRE_MAX) -- a server that takes no writes can still be searched

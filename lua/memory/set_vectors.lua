@@ -8,7 +8,6 @@ ARGV[2...]           id and vector of each entry; at most 50
 
 Returns  0 if they are stored, else the limit in bytes that they would exceed
 ]]
---- @include lib/clock
 --- @include lib/memory
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
 for at = 2, #ARGV, 2 do

@@ -9,7 +9,6 @@ Returns  {identity, shown, now_ms, used, warm, dropped, used_bytes, limit_bytes}
          dropped     cold entries that were deleted for want of a store
          used_bytes, limit_bytes  of the memory's share of maxmemory; 0 without that
 ]]
---- @include lib/clock
 --- @include lib/memory
 local root = memory.root
 local used = redis.call('EXISTS', root .. 'known', root .. 'forgotten', root .. 'store')

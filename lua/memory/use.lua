@@ -13,7 +13,6 @@ ARGV[5...]           id, version and tier of each result, best first; at most 50
 
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]
---- @include lib/clock
 --- @include lib/memory
 local nonce, limit, rows = ARGV[1], tonumber(ARGV[2]), {}
 local counts = nonce ~= '' and not memory.earlier_result(nonce)

@@ -11,7 +11,6 @@ ARGV[4]  removed   "1" if the item of that run was removed, else ""
 Returns  1
          an error STOPPED <who and why>: the fleet is read-only and the item was not removed, nothing was changed
 ]]
---- @include lib/clock
 --- @include lib/read_only
 --- @include lib/plan_runs
 local refused = ARGV[4] == '' and read_only_error()

@@ -15,10 +15,6 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
          else as tasks/enqueue
 ]]
 local requests_at, make_room = 5, nil
---- @include lib/clock
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/read_only
 --- @include lib/create_tasks
 --- @include lib/plan_runs

@@ -23,12 +23,6 @@ Returns  {{id, record} or {}, suspended, empty, dropped, not_lists}
 Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's started registry at
 once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 local function claim()
 --- @include lib/finalize_task
 --- @include lib/promote

@@ -11,12 +11,6 @@ Returns  the state in which the task has ended (s, f or c) | "open": it has no o
 An outcome is a state's letter, followed by JSON as in tasks/finish. RQ's transaction for a job's result or failure also
 sets STRING rq-outcome:<id>. Whoever claims the task next, after a crash, finds it and does not run the job again.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 local id, fence = string.sub(ARGV[1], 1, 22), string.sub(ARGV[1], 24)
 local task, key = load_record(id), KEYS[1] .. 'rq-outcome:' .. id

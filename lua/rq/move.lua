@@ -21,10 +21,6 @@ Returns  what tasks/enqueue returns; the job is deleted only with {"ok", "+"}
 Only the first 10,000 ids of a queue are searched. A call that is repeated finds its task, or else no job.
 ]]
 local requests_at, make_room = 10, nil
---- @include lib/clock
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/read_only
 --- @include lib/create_tasks
 local SEARCH_MAX, DUE_MARGIN_S = 10000, 60

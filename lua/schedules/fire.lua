@@ -29,17 +29,9 @@ Returns  {"fired", id}       also when an earlier call did it
 A run by hand ignores pauses and earlier runs.
 ]]
 local requests_at, make_room = 11, nil
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
 --- @include lib/leader_event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
---- @include lib/cancel
 --- @include lib/read_only
 --- @include lib/create_tasks
 local RUNS_MAX = 20

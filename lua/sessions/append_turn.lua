@@ -21,8 +21,6 @@ Returns  {verdict, detail, message}
          "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of `to` does not |
          "conflict", the last turn | "not-yours", whose turn it is | "full", "turns" or "bytes"
 ]]
---- @include lib/clock
---- @include lib/group
 --- @include lib/session
 local speaker, to, asker = ARGV[3], ARGV[4], ARGV[7]
 local nonces_key = KEYS[1] .. 'bus:turn-nonces:' .. ARGV[1]

@@ -10,9 +10,7 @@ Returns  {closed, deleted, more}: how many of each, and 1 when there may be more
 ]]
 -- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
 redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/group
 --- @include lib/session
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end

@@ -8,8 +8,6 @@ ARGV[2]  why       for people
 
 Returns  "ok", also when it was closed before | "unknown"
 ]]
---- @include lib/clock
---- @include lib/group
 --- @include lib/session
 local session = load_session(ARGV[1])
 if not session then return 'unknown' end

@@ -16,8 +16,6 @@ Returns  {cursor, turns, fields, participants, positions}; {""} when there is no
 
 A session whose time is over is closed first.
 ]]
---- @include lib/clock
---- @include lib/group
 --- @include lib/session
 --- @include lib/pages
 close_if_over(load_session(ARGV[1]))

@@ -22,8 +22,6 @@ Returns  {verdict, name}
 Opening it again by the same id has no effect.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/group
 --- @include lib/session
 local id = ARGV[1]
 if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end

@@ -16,8 +16,6 @@ Returns  {verdict, detail}
 
 The others are told by turns of kind joined and left. When the last participant has left, the session is closed.
 ]]
---- @include lib/clock
---- @include lib/group
 --- @include lib/session
 local verb, name, role = ARGV[2], ARGV[3], ARGV[4]
 local session = close_if_over(load_session(ARGV[1]))

@@ -10,14 +10,7 @@ Returns  {applied, {problem, ...}}
          applied   the number of the last of these entries
          problem   text about an entry that failed; it is skipped
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
 local PROBED_MS = 60000
 local handlers = {}
 

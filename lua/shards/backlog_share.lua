@@ -16,7 +16,6 @@ A caller freezes all shards, and then grants them what is free. A later freeze m
 shares never add up to more than the bounds. Shard 0 is frozen first and granted last; in between it refuses other
 callers for up to a second, so that they do not keep interrupting each other.
 ]]
---- @include lib/clock
 --- @include lib/queue
 --- @include lib/backlog_share
 local LOCK_MS = 1000

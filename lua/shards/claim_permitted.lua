@@ -12,14 +12,7 @@ Returns  as tasks/claim, without requests
 
 A permit is given back if its task has moved on, or may not start any more.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
 --- @include lib/grant_claims
 local shared = get_limits().shared()
 

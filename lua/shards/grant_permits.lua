@@ -11,12 +11,6 @@ Returns  {verdict, ...}  for shards/claim_permitted, each "<id> <ticket> <what>"
          "skipped <slot>", "gave-way <slot>"  the policy of that limit cancels it
          "stale -"         a later request for this task has a permit
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/limit_admission

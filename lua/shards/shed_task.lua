@@ -10,13 +10,8 @@ ARGV[3]  nonce     the same after a lost reply
 Returns  1, also when an earlier call did it; 0 when no task here is less urgent; -1 when it has only removed outdated
          entries: call again
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/shed
 local REMEMBERED_MS, nonce_key = 60000, KEYS[1] .. 'shed-nonce:' .. ARGV[3]

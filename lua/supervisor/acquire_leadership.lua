@@ -20,10 +20,7 @@ An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a 
 that is repeated after a lost reply returns its own election. After a failover a renewal gives a new epoch (lib/epoch).
 ]]
 --- @include lib/layout
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/leader
 local name, lease_ms, floor = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 

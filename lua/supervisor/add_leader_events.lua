@@ -13,7 +13,6 @@ ARGV[3...]         events, each:
 Returns  how many events were written; 0 when an earlier call with this nonce has
 ]]
 --- @include lib/epoch
---- @include lib/event
 --- @include lib/leader_event
 local REMEMBERED_MS = 60000
 -- first, as Redis allows it at maxmemory: events matter most when Redis is full

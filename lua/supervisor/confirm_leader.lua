@@ -17,7 +17,6 @@ Returns  1; an error DEPOSED when the epoch is too old or this is another server
 From here on the shard takes leaders' writes under this epoch only. `server` makes that independent of clocks: a call
 that was delayed past a failover is refused, even by a replica that has missed all later elections.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/leader
 --- @include lib/majority

@@ -14,9 +14,6 @@ Returns  1; 0 another copy was begun meanwhile, nothing was changed
 
 HASH agent-overrides keeps them also for agents that Redis does not know now, until these register.
 ]]
---- @include lib/clock
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/agents
 --- @include lib/election_mode
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full

@@ -7,7 +7,6 @@ Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms,
          the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that were silent for four of
          their leases are not listed
 ]]
---- @include lib/clock
 --- @include lib/leader
 local leader, current = get_leader(), {}
 if leader then

@@ -18,7 +18,6 @@ Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, hear
 A read counts only when its reply has arrived: a call that waited in the buffer of a paused Redis must not hide the
 pause. So each call says when the last one was.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: the fleet is watched when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -13,7 +13,6 @@ Returns  {epoch, server, id, url}
          id, url   of the shard's store; empty in lease mode
 ]]
 --- @include lib/layout
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/leader
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full

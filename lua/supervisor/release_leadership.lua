@@ -10,8 +10,6 @@ Returns  1 it was the leader; 0 it was not
 A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead of when the lease
 ends. The leadership of others is not touched.
 ]]
---- @include lib/event
---- @include lib/leader_event
 --- @include lib/leader
 local TOKEN_MS = 10000
 local name = ARGV[1]

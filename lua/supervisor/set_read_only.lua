@@ -14,7 +14,6 @@ STRING read-only is `operator <since_ms> <who> <reason>` or `leader <since_ms> <
 replace what an operator has set. Its own setting expires unless it is renewed, because a leader that is gone must not
 stop the queues for ever. lib/read_only lists what is refused. supervisor/report_majority writes `voters ...`.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/end_read_only
 -- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again

@@ -10,7 +10,6 @@ Returns  {changed, leader}
 Topology, fleet size and overrides stay as they are, and the next store adopts them. A shard that is not bound notes
 the choice too: it may have been emptied, and a store may still have its former settings.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/leader
 --- @include lib/end_read_only

@@ -14,15 +14,7 @@ Returns  {"cancelled"}          it was not running, and has ended
          {"foreign"}            its record was not written by coordq
          The first two end with "more" when work may be left, which tasks/promote_due and every claim continue.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
---- @include lib/cancel
 local id = ARGV[1]
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')

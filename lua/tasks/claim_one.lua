@@ -16,14 +16,7 @@ Returns  {"ok", id, record}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
 --- @include lib/grant_claims
 --- @include lib/read_only
 local previous = find_previous_grant(ARGV[1], ARGV[2])

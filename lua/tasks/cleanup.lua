@@ -17,13 +17,7 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
          lists     empty ready lists removed from the index
          ended_at, queues_at  for the next call; 0 and "" when the end was reached
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/pages
 local refused = stale_epoch_error(ARGV[1])

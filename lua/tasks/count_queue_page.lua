@@ -18,12 +18,6 @@ Returns  {token, from, amount, bytes, {queue, id, bytes, ...}}
 Ready lists are read from their ends, because claims remove entries at the other side: while the token stays the same
 no entry is missed. The other places are scanned, because other queues change them meanwhile.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/count_queue
 local PAGE = 200
 local queue, where, from = ARGV[1], ARGV[2], ARGV[4]

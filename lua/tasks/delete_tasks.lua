@@ -9,12 +9,6 @@ Returns  {deleted, {id, holder, ...}}
          deleted   how many; tasks that have not ended stay
          holder    the unfinished flow or task, in words, for which that task is kept; see lib/retention
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')

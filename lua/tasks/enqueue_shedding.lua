@@ -14,13 +14,8 @@ takes to make room for the new one. The first 50 and the last 150 lists of the q
 limit take room as well, and go before others of their priority: a hundred of them are looked at.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 --- @include lib/shed

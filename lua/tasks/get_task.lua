@@ -18,12 +18,9 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
          retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
          {} when there is no such task
 ]]
---- @include lib/clock
 --- @include lib/record
 --- @include lib/outcome
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/limit_state
 local id = ARGV[1]

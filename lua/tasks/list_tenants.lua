@@ -12,8 +12,6 @@ Returns  {cursor, {tenant, weight, started, backlog, weights, ...}}
          weights   {queue, weight, ...} where another weight counts
          cursor    "" after the last page. It walks the tenants and then the queues: add up the rows of a tenant
 ]]
---- @include lib/clock
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/pages
 local only, state, fairness, rows = ARGV[1], read_cursor(ARGV[2]), get_fairness(), {}

@@ -9,13 +9,7 @@ Returns  {handled, next_due_ms}
          handled      how many due members were handled, see lib/follow_up_budget
          next_due_ms  from now until something is due, 0 when something is, -1 when nothing is scheduled
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 local refused = stale_epoch_error(ARGV[1])

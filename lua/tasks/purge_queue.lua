@@ -13,15 +13,9 @@ Scheduled tasks and those that wait for a limit share their indexes with other q
 long as the queue's counters say that there is something to find.
 Running tasks continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
 local SCAN_PAGE, LOOK_COST, SLOTS = 100, 0.1, 'limits-with-waiting'
 local name, left, cancelled = ARGV[1], tonumber(ARGV[2]), 0
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -14,13 +14,7 @@ Returns  {reclaimed, grace_ms, expires_in_ms}
 If the worker still sends heartbeats, a reply was lost, and the task loses nothing. If it was silent when the lease
 ended, that counts as a crash. Workers that were silent for a day are removed.
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local FORGOTTEN_MS = 86400000

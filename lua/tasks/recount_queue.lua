@@ -15,14 +15,7 @@ Returns  {{queue, ...}, {queue, problem, ...}, handled}
 
 Each counter is checked by itself: the running tasks of a large queue can be counted even if the ready ones cannot.
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
---- @include lib/repair
 --- @include lib/count_queue
 --- @include lib/repair_counters
 local ENTRIES_MAX, QUEUES_MAX = 300, 25

@@ -10,12 +10,6 @@ last     cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {claim, ...}}  those that were released; the others were no longer held
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 table.remove(ARGV) -- every page begins with the first claim, and skips those that are no longer held

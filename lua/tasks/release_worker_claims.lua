@@ -13,13 +13,7 @@ Returns  {cursor, {released}}
 Call it only when all processes of the worker are known to have ended: silence is no proof, and what is taken from a
 living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local refused = stale_epoch_error(ARGV[1])

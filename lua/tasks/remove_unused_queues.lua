@@ -16,7 +16,6 @@ The field `unused` of queue:<name> is "<since_ms> <sum of its totals>". It is wr
 letters have no index by queue, so a queue in which a task has failed stays while any dead letter from before that
 moment is left. The caller removes a queue only if all shards have found it, so that its totals never fall in part.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end

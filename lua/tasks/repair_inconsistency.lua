@@ -32,16 +32,10 @@ Returns  {subject, problem, ...}  in words, which say in mode repair what was do
 An audit reads page by page while work continues, so its suspicions may be wrong. This script checks each in one
 step, by the record of its task.
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
 --- @include lib/release_claim
 --- @include lib/repair
 --- @include lib/repair_limits

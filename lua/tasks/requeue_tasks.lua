@@ -19,12 +19,6 @@ A step without a handler cannot be requeued.
 A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
 so in place of failing: its field requeued has the step's queue. A callback runs by itself.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 -- Starts its timeouts again, and takes its unique key back unless another task has it.
 local function reset_options(task)

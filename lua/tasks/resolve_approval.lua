@@ -18,13 +18,8 @@ Returns  {"ok"}                 the task continues; a step has ended
          {"missing"}
          {"foreign"}            its record was not written by coordq
 ]]
---- @include lib/clock
---- @include lib/record
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
---- @include lib/suspend
 --- @include lib/finalize_task
 local REMEMBERED_MS = 60000
 local KEPT_MS = 86400000

@@ -10,12 +10,8 @@ Returns  1 they are kept, 0 the claim is no longer held: nothing was changed
 
 Those of the same flow that have failed count as handled, as they would if they had failed during the wait.
 ]]
---- @include lib/clock
 --- @include lib/record
---- @include lib/event
---- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/checkpoints
 --- @include lib/retention
 local function handle_failure(flow, id)
   local task = load_record(id)

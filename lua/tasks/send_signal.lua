@@ -17,13 +17,8 @@ Tasks that waited when the signal was first sent get it once, however often the 
 stored under the nonce.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/record
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
---- @include lib/suspend
 --- @include lib/finalize_task
 local waits = get_waits()
 local PAGE, bytes_left = 40, 256 * 1024

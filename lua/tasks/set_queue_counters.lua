@@ -14,14 +14,7 @@ ARGV[8]  bytes     of ready and scheduled tasks
 
 Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has changed, and nothing was done
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
---- @include lib/repair
 --- @include lib/count_queue
 --- @include lib/repair_counters
 local refused = stale_epoch_error(ARGV[1])

@@ -19,8 +19,6 @@ A new order is applied to the ready lists a page a call. The field `reorder` hol
 lib/pages, so that any later call completes it.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/queue
 --- @include lib/backlog_share
 --- @include lib/ready_lists
 --- @include lib/ready_index

@@ -18,8 +18,6 @@ pages only shorten it to the new stride, which is safe to repeat. A deleted tena
 the weight 1.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/pages
 local tenant, weight, where, is_first, fairness = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '', get_fairness()

@@ -13,12 +13,6 @@ Returns  what these two return, or, with nothing changed:
          {"different", id}  the key belongs to this child, which has another name or other arguments
          or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there; see lib/spawn
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/ready_index
 --- @include lib/read_only

@@ -18,7 +18,6 @@ Returns  {done, version}
 
 The version grows even when a topology is deleted, so that everybody with an old one notices.
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/topology
 local REMEMBERED_MS = 60000

@@ -11,7 +11,6 @@ ARGV[3]  version   of the task at that outcome; later summaries stay | "" remove
 
 Returns  1 if a summary was removed or the tombstone is new, else 0
 ]]
---- @include lib/clock
 --- @include lib/memory
 local TOMBSTONES_MAX = 10000
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'

@@ -16,7 +16,6 @@ ARGV[7...]         entries: for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
 ]]
---- @include lib/clock
 --- @include lib/epoch
 --- @include lib/memory
 local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13

@@ -11,7 +11,6 @@ ARGV[3...]         at most 1000 workers, each:
 
 Returns  1
 ]]
---- @include lib/clock
 --- @include lib/epoch
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
