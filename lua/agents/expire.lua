@@ -32,8 +32,7 @@ local function check_workers(from)
 end
 
 local function check_external(name)
-  if is_external(name) then return end
-  redis.call('HDEL', KEYS[1] .. 'external-agents', name)
+  if is_external(name) or redis.call('HDEL', KEYS[1] .. 'external-agents', name) == 0 then return end
   note_offline(name, 'its heartbeats stopped')
   left, budget = left + 1, budget - 10
 end
@@ -51,8 +50,9 @@ local function named_stand_ins(name)
   return {}
 end
 
-local function check_offline(name, since)
-  if now - (tonumber(since) or now) < tonumber(ARGV[2]) or stand_in_of(name) then return end
+local function check_offline(name)
+  local since = redis.call('HGET', KEYS[1] .. 'offline-agents', name)
+  if not since or now - (tonumber(since) or now) < tonumber(ARGV[2]) or stand_in_of(name) then return end
   for _, by in ipairs(named_stand_ins(name)) do
     if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
       added = added + 1
@@ -61,9 +61,8 @@ local function check_offline(name, since)
   end
 end
 
--- the phases: w workers, e external agents, o offline agents
-local phase, from = string.match(ARGV[3] == '' and 'w-' or ARGV[3], '^(%l)(.*)$')
-if phase == 'w' then from = check_workers(from) end
-if phase == 'e' or from == '' then phase, from = 'e', scan_each('HSCAN', KEYS[1] .. 'external-agents', from, check_external, 50) end
-if phase == 'o' or from == '' then phase, from = 'o', scan_each('HSCAN', KEYS[1] .. 'offline-agents', from, check_offline, 50) end
-return { from == '' and '' or phase .. from, { left }, { added } }
+local state = ARGV[3] ~= '' and cjson.decode(ARGV[3]) or { from = '-', external = {}, offline = {} }
+if state.from ~= '' then state.from = check_workers(state.from) end
+local stopped = state.from ~= '' or scan_members('HSCAN', KEYS[1] .. 'external-agents', state.external, check_external)
+  or scan_members('HSCAN', KEYS[1] .. 'offline-agents', state.offline, check_offline)
+return { stopped and cjson.encode(state) or '', { left }, { added } }

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since     the revision that the caller has; 0: none
 ARGV[2]  live      1: also what the workers report | 0: without
-ARGV[3]  cursor    see lib/pages; the revision of the first page counts, so a later call gets what changes meanwhile
+ARGV[3]  cursor    see lib/scan_fleet; the revision of the first page counts, so a later call gets what changes meanwhile
 
 Returns  {cursor, now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, text, ...},
          {name, since_ms, ...}, {worker, info, ...}, {name, totals, ...}}
@@ -17,26 +17,26 @@ Returns  {cursor, now_ms, revision, all, {name, record, ...}, {name, text, ...},
          totals    of registered agents, see agents/add_totals; false when `live` is 0
 ]]
 --- @include lib/clock
---- @include lib/pages
+--- @include lib/scan_fleet
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'
 local revision =
   tonumber(string.sub(string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*'), 1, 16)) or 0
 local oldest = tonumber(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES')[2] or '0')
-local CHANGES_MAX, cursor, records = 200, ARGV[3], {}
+local CHANGES_MAX, cursors, records = 200, ARGV[3] ~= '' and cjson.decode(ARGV[3]), {}
 local all = since == 0 or since > revision or since < oldest
-if cursor == '' then
+if not cursors then
   local changed = not all and since < revision
     and redis.call('ZRANGEBYSCORE', moved_key, '(' .. ARGV[1], '+inf', 'LIMIT', 0, CHANGES_MAX) or {}
   all = all or #changed == CHANGES_MAX
   for i, name in ipairs(all and {} or changed) do
     records[2 * i - 1], records[2 * i] = name, redis.call('HGET', KEYS[1] .. 'agents', name)
   end
-  local live = ARGV[2] == '1'
-  -- one word for each key below: 0 begins its scan, and - leaves it out
-  cursor = (all and '0 0' or '- 0') .. ((live or all or since < revision) and ' 0 0' or ' - -') .. (live and ' 0 0' or ' - -')
+  local live = ARGV[2] == '1' and '0' or nil
+  local presence = (live or all or since < revision) and '0' or nil
+  cursors = { agents = all and '0' or nil, ['stand-ins'] = '0', ['external-agents'] = presence, ['offline-agents'] = presence,
+    workers = live, ['agent-totals'] = live }
 end
-local next_cursor, pages = scan_together(cursor,
-  'HSCAN agents HSCAN stand-ins HSCAN external-agents HSCAN offline-agents ZSCAN workers HSCAN agent-totals')
+local cursor, pages = scan_fleet(cursors)
 local stored, totals = pages['agent-totals'], pages['agent-totals'] and {}
 for i = 1, stored and #stored or 0, 2 do
   if redis.call('HEXISTS', KEYS[1] .. 'agents', stored[i]) == 1 then
@@ -44,6 +44,6 @@ for i = 1, stored and #stored or 0, 2 do
   end
 end
 return {
-  next_cursor, now, string.format('%d', revision), all and 1 or 0, pages.agents or records, pages['stand-ins'],
-  pages['external-agents'], pages['offline-agents'], pages.workers and read_infos(pages.workers), totals,
+  cursor, now, string.format('%d', revision), all and 1 or 0, pages.agents or records, pages['stand-ins'] or false,
+  pages['external-agents'] or false, pages['offline-agents'] or false, pages.infos, totals or false,
 }

@@ -32,13 +32,12 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
-local limit, WHOLE_BUDGET = tonumber(ARGV[3]), budget
+local limit, is_first = tonumber(ARGV[3]), true -- is_first: this call has not read a channel yet
 local work = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped, removed_consumers, deleted_channels = {}, 0, 0
 local last_calls = {}
-local phase, checked, from = string.match(ARGV[2], '^(%l?)(%d*) ?(.*)$')
-checked = tonumber(checked) or 0
+local phase, state = string.sub(ARGV[2], 1, 1), read_cursor(string.match(ARGV[2], '{.*'))
 
 local function is_alive(consumer)
   last_calls[consumer] = last_calls[consumer]
@@ -56,18 +55,18 @@ local function has_consumer(group)
   return has_live
 end
 
-local function check_group(group, text)
-  local settings = parse_group_settings(text)
+local function check_group(group)
+  local settings = get_group_settings(group)
   if not settings then return end
   budget = budget - 6
   local figures_key = KEYS[1] .. 'bus:g:' .. group
-  local pending_entry = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
+  local seen_ms = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
   local has_messages = redis.call('EXISTS', KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group) > 0
-  if not pending_entry or has_consumer(group) or not (settings.ephemeral or has_messages) then
+  if not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
     redis.call('HSET', figures_key, 'seen', string.format('%.0f', now))
   elseif settings.ephemeral then
-    if now - pending_entry > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
-  elseif settings.abandon > 0 and now - pending_entry > settings.abandon then
+    if now - seen_ms > EPHEMERAL_MS then remove_group(group, 'ephemeral') end
+  elseif settings.abandon > 0 and now - seen_ms > settings.abandon then
     remove_group(group, 'abandoned')
   end
 end
@@ -106,20 +105,23 @@ local function delete_channel(channel)
   deleted_channels = deleted_channels + 1
 end
 
--- Returns false when there is more to do for this channel; then `checked` says how many of its groups are done.
-local function clean_up_channel(name, used_ms)
+-- Returns true when there is more to do for this channel; then `progress.checked` says how many of its groups are done.
+local function clean_up_channel(name, progress)
+  local used_ms = redis.call('ZSCORE', KEYS[1] .. 'bus:channels', name)
+  if not used_ms then return end
   local LEAST, size = 50, redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if budget < math.min(size, WHOLE_BUDGET) then return false end
-  local channel, staying, is_first = load_channel(name), 0, budget == WHOLE_BUDGET
+  if budget < size and not is_first then return true end
+  local channel, staying = load_channel(name), 0
   local groups = update_channel_groups(channel, version)
-  if not groups then return false end
+  if not groups then return true end
   budget = math.max(is_first and LEAST or 0, budget - size / 6) -- each call gets further, however many groups it had to read
+  is_first = false
   for group, status in pairs(groups) do
     if status == '+' then staying = staying + 1 end
     if status == '-' then
-      if not detach_group(channel, group, work) then return false end
-    elseif staying > checked then
-      if budget <= 0 then return false end
+      if not detach_group(channel, group, work) then return true end
+    elseif staying > (progress.checked or 0) then
+      if budget <= 0 then return true end
       for lane in string.gmatch(channel.lanes, '.') do
         remove_dead_consumers(group, lane .. name)
         if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then
@@ -128,15 +130,14 @@ local function clean_up_channel(name, used_ms)
           redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. name)
         end
       end
-      checked, budget = staying, budget - 1 - 4 * #channel.lanes
+      progress.checked, budget = staying, budget - 1 - 4 * #channel.lanes
     end
   end
-  checked, budget = 0, budget - 10
+  budget = budget - 10
   local session = string.sub(name, 1, 1) == '~'
   local empty = count_entries(channel) == 0
   if empty and channel.b > 0 then channel.b, channel.freed = 0, true end
   if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then delete_channel(channel) end
-  return true
 end
 
 -- A scan of all channels that begins after a group was removed finds all of its messages.
@@ -170,11 +171,9 @@ end
 local cursor = 'e' -- the phases: g groups, c channels, e the end
 if ARGV[2] == 'c0' then mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
 if phase == 'c' then
-  from = scan_each('ZSCAN', KEYS[1] .. 'bus:channels', from, clean_up_channel)
-  if from ~= '' then cursor = 'c' .. checked .. ' ' .. from end
+  if scan_members('ZSCAN', KEYS[1] .. 'bus:channels', state, clean_up_channel) then cursor = 'c' .. cjson.encode(state) end
 elseif phase ~= 'e' then
-  from = scan_each('HSCAN', KEYS[1] .. 'bus:groups', from, check_group)
-  cursor = from == '' and 'c0' or 'g ' .. from
+  cursor = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, check_group) and 'g' .. cjson.encode(state) or 'c0'
 end
 write_channels()
 write_counters()

@@ -12,25 +12,21 @@ Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {cons
          held      messages that its consumers hold, or that were returned and wait
 ]]
 --- @include lib/pages
-local function describe(group, settings)
-  local consumers = {}
+local state, found = read_cursor(ARGV[2]), {}
+
+local function describe(group)
+  local settings, consumers = redis.call('HGET', KEYS[1] .. 'bus:groups', group), {}
+  if not settings then return end
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     consumers[#consumers + 1] = consumer
     consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or '0'
   end
   budget = budget - 8 - #consumers / 2
-  return { group, settings, redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
+  found[#found + 1] = { group, settings, redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
     redis.call('ZCARD', KEYS[1] .. 'bus:in-flight:' .. group), redis.call('HGETALL', KEYS[1] .. 'bus:g:' .. group),
-      consumers }
+    consumers }
 end
 
-local found = {}
-if ARGV[1] ~= '' then
-  local settings = redis.call('HGET', KEYS[1] .. 'bus:groups', ARGV[1])
-  if settings then found[1] = describe(ARGV[1], settings) end
-  return { '', found }
-end
-local cursor = scan_each('HSCAN', KEYS[1] .. 'bus:groups', ARGV[2], function(group, settings)
-  found[#found + 1] = describe(group, settings)
-end)
-return { cursor, found }
+if ARGV[1] ~= '' then describe(ARGV[1]) end
+local stopped = ARGV[1] == '' and scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, describe)
+return { stopped and cjson.encode(state) or '', found }

@@ -123,11 +123,11 @@ BUGS: Final = {
     ),
     "early-group-cleanup": PlantedBug(
         "lua/bus/cleanup.lua",
-        "  if not pending_entry or has_consumer(group)"
+        "  if not seen_ms or has_consumer(group)"
         " or not (settings.ephemeral or has_messages) then\n",
         "  if has_messages then\n"
         "    remove_group(group, 'abandoned')\n"
-        "  elseif not pending_entry or has_consumer(group) or not settings.ephemeral then\n",
+        "  elseif not seen_ms or has_consumer(group) or not settings.ephemeral then\n",
         frozenset({"message"}),
     ),
     "no-priority": PlantedBug(

@@ -233,4 +233,4 @@ def _read_page(reply: Any) -> BusCleanupPage:
         RemovedGroup(groups[at].decode(), groups[at + 1].decode(), groups[at + 2])
         for at in range(0, len(groups), 3)
     )
-    return BusCleanupPage(cursor.decode(), dropped, entries, consumers, forgotten)
+    return BusCleanupPage(cursor.decode(errors="replace"), dropped, entries, consumers, forgotten)
