@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import tempfile
 from pathlib import Path
 from typing import Final, Literal
@@ -13,6 +12,7 @@ from playwright.sync_api import ViewportSize, sync_playwright
 
 import coordq
 from dashboard import sample
+from dashboard.chromium import find_chromium
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
 DESKTOP: Final[ViewportSize] = {"width": 1280, "height": 800}
@@ -61,7 +61,7 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
 def take(link: str, pages: dict[str, str], folder: Path, *, everything: bool) -> None:
     """Saves a picture of each page."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        browser = playwright.chromium.launch(executable_path=find_chromium())
         for suffix, size, scheme in LOOKS if everything else LOOKS[:1]:
             page = browser.new_page(viewport=size, color_scheme=scheme)
             page.goto(link)

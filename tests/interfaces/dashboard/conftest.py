@@ -10,7 +10,6 @@ uses it cannot have async tests or call `asyncio.run`, and the browser ends with
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ import pytest
 import coordq
 from coordq import Client
 from dashboard import sample
+from dashboard.chromium import find_chromium
 from tests.interfaces.dashboard.browsing import NewTab, Tab
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 from tests.levels import forbid_in_quick_tests
@@ -36,7 +36,7 @@ NewDashboard = Callable[..., DashboardProcess]
 def chromium() -> Iterator[Browser]:
     """The Chromium on PATH. Without one the test is skipped, or fails with REQUIRE_CHROMIUM."""
     forbid_in_quick_tests("Chromium")
-    program = shutil.which("chromium") or shutil.which("chromium-browser")
+    program = find_chromium()
     if program is None or find_spec("playwright") is None:
         missing = "needs the extra `dev`, and Chromium on PATH (scripts/install-chromium)"
         if os.environ.get("REQUIRE_CHROMIUM"):
