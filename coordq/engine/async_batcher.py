@@ -44,12 +44,12 @@ class AsyncBatcher(Generic[T, R]):
         """Sends batches, in order, until nothing is pending."""
         while pending:
             batch: list[tuple[T, asyncio.Future[R]]] = []
-            size = weight = 0
-            while pending and weight < PAGE and size < PAGE_BYTES:
+            size = cost = 0
+            while pending and cost < PAGE and size < PAGE_BYTES:
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)
-                    weight += self._calls.weight(item, batch[-1][0] if batch else None)
+                    cost += self._calls.redis_cost(item, batch[-1][0] if batch else None)
                     batch.append((item, future))
             if batch:
                 await self._send(batch)

@@ -23,7 +23,7 @@ class BatchCalls(ABC, Generic[T, R]):
     def size(self, item: T) -> int:
         """Returns the size of an item in bytes."""
 
-    def weight(self, item: T, previous: T | None) -> int:
+    def redis_cost(self, item: T, previous: T | None) -> int:
         """Returns how many of the simplest items this one counts as, after `previous`."""
         return 1
 

@@ -50,6 +50,11 @@ class Call(Generic[T]):
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
 
 
+def paged(script: str, shard: int, args: Iterable[Argument], read: Callable[[Any], T]) -> Call[T]:
+    """Returns the call of a script that works in pages. `args` are those before the cursor."""
+    return Call(script, shard, (*args, ""), read, paged=True)
+
+
 def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:
     """Returns the call for the page after `reply`. Its result is the reply with that page added.
 

@@ -31,11 +31,6 @@ if not has_room_for({ name }) then return { 'full', 0 } end
 local was_online, known = is_external(name), agent ~= nil
 redis.call('HSET', KEYS[1] .. 'external-agents', name,
   string.format('%.0f', now + tonumber(ARGV[3])) .. ' ' .. ARGV[3] .. ' ' .. ARGV[4])
-if not same then
-  agent = agent or new_agent(name)
-  agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'o'
-  write_agent(name, agent)
-  if known then add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by itself') end
-end
+agent = set_profile(name, agent, profile, 'o', 'itself')
 if not was_online then note_online(name, (known and 'again, ' or '') .. 'outside workers') end
 return { 'ok', agent.version }

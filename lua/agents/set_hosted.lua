@@ -23,26 +23,13 @@ for i = 2, #ARGV, 2 do
 end
 if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
-
-local function describe(name, profile)
-  local agent = load_agent(name)
-  if agent and agent.profile == profile and agent.kind == 'w' then return end
-  local known = agent ~= nil
-  agent = agent or new_agent(name)
-  agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'w'
-  write_agent(name, agent)
-  changed = changed + 1
-  if known then
-    add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by worker ' .. worker)
-  end
-end
-
 for i = from or 2, #ARGV, 2 do
   if budget <= 0 then return { tostring(i), { changed } } end
   local name = ARGV[i]
   budget = budget - 15 - #ARGV[i + 1] / COMMAND_BYTES
   local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
-  describe(name, ARGV[i + 1])
+  local _, is_changed = set_profile(name, load_agent(name), ARGV[i + 1], 'w', 'worker ' .. worker)
+  if is_changed then changed = changed + 1 end
   redis.call('HDEL', KEYS[1] .. 'external-agents', name)
   redis.call('ZADD', KEYS[1] .. 'agent-workers', 0, name .. ' ' .. worker)
   redis.call('ZADD', KEYS[1] .. 'worker-agents', 0, worker .. ' ' .. name)

@@ -11,7 +11,7 @@ Shared by flows/stage_page and flows/add_tasks, whose headers refer to this for 
 A child with one plain edge has no pending parents. A parent that is one of these steps has up to eight edges in its
 spec (option e), and more than that here, with the flag m.
 ]]
-local ARGS_INLINE_MAX = 2048
+--- @include lib/sizes
 
 local function register_route(spec)
   local queue, name = string.match(spec, '^([^ ]+) ([^ ]+)')
@@ -39,7 +39,7 @@ local function write_steps(steps)
   local records, due, queues = {}, {}, {}
   for _, step in ipairs(steps) do
     local body = step.args
-    if #body > ARGS_INLINE_MAX then
+    if #body > INLINE_MAX then
       records[#records + 1], records[#records + 2] = KEYS[1] .. 'p:' .. step.id, body
       body = '@'
     end

@@ -63,6 +63,17 @@ local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end
 
+-- agent: as stored, if it is known. kind: w for one in a worker, o for one outside. Returns the agent, and whether it changed.
+local function set_profile(name, agent, profile, kind, who)
+  if agent and agent.profile == profile and agent.kind == kind then return agent, false end
+  local is_known = agent ~= nil
+  agent = agent or new_agent(name)
+  agent.version, agent.profile, agent.kind = agent.version + 1, profile, kind
+  write_agent(name, agent)
+  if is_known then add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who) end
+  return agent, true
+end
+
 local function set_override(name, agent, override, who)
   agent.version, agent.override = agent.version + 1, override
   write_agent(name, agent)

@@ -21,15 +21,14 @@ end
 
 -- Returns whether the field is new. The caller writes the record.
 local function save_checkpoint(task, field, text)
-  if not has_checkpoint(task) then task.flags = (task.flags == '-' and '' or task.flags) .. 's' end
+  add_flag(task, 's')
   return redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, field, text) == 1
 end
 
 -- For a task that has succeeded. The caller writes the record.
 local function delete_checkpoint(task)
   redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id)
-  local flags = string.gsub(task.flags, 's', '')
-  task.flags = flags == '' and '-' or flags
+  remove_flag(task, 's')
 end
 
 -- Clears the results of failed waits: they would end the handler again as soon as it asks.

@@ -9,7 +9,7 @@ but answers "-", until the caller has asked the other shards and passes reject-n
 ]]
 --- @include lib/event
 --- @include lib/ready_lists
-local ARGS_INLINE_MAX = 2048
+--- @include lib/sizes
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_state
 local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
 local records, large_args, room_left, reply
@@ -115,7 +115,7 @@ local function get_replacements()
     local status, spec, body, outcome = string.match(redis.call('GET', key) or '', '^([^\n]+)\n([^\n]+)\n([^\n]*)(.*)$')
     if not status then return end
     local state, version, rest = string.match(status, '^(%l)(%d+)(.*)$')
-    local is_large = #change.args > ARGS_INLINE_MAX
+    local is_large = #change.args > INLINE_MAX
     local old_bytes = body == '@' and redis.call('STRLEN', large) or #body
     if is_large then redis.call('SET', large, change.args) elseif body == '@' then redis.call('UNLINK', large) end
     status = string.format('%s%d%s', state, version + 1, rest)
@@ -160,7 +160,7 @@ end
 
 local function add_record(group, id, args, size)
   local body = args
-  if #args > ARGS_INLINE_MAX then
+  if #args > INLINE_MAX then
     large_args[#large_args + 1] = KEYS[1] .. 'p:' .. id
     large_args[#large_args + 1] = args
     body = '@'

@@ -14,13 +14,13 @@ Clients that wait for the task find its record in their mailbox, and its schedul
 --- @include lib/limit_state
 --- @include lib/output_readers
 --- @include lib/retention
+--- @include lib/sizes
 local ended_ids = {}
 local ended_tasks = {} -- with children or a flow, see lib/propagate_completion
 
 -- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see lib/outcome.
 -- task: already in its new state.
 local function store_outcome(task, outcome)
-  local INLINE_MAX = 2048
   if not outcome or outcome == '' then return nil end
   local is_large, start, stop = #outcome > INLINE_MAX, nil, nil
   if is_large and task.state ~= 's' then

@@ -101,7 +101,7 @@ local function pop_entries(queue, list, amount)
   return entries
 end
 
-local limits_exist, bytes_left = false, 256 * 1024
+local limits_exist, bytes_left = false, PAGE_BYTES
 
 -- Returns the entries from `first` on to their lists, as if they had not been taken, and wakes a worker for them.
 local function return_entries(queue, list, entries, first, texts, owners)

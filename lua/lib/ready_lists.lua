@@ -27,7 +27,7 @@ local function ready_rank(entry, list, strict)
   return string.format('%d', moment - head_start_ms)
 end
 
--- Ranks a list without tenants in the index by its first entry, or removes it if it has none.
+-- Ranks a list in the index by its first entry, or removes it if it has none.
 local function rank_list(queue, list, first)
   local key = KEYS[1] .. 'ready-index:' .. queue
   if not first then return redis.call('ZREM', key, list) end
@@ -48,7 +48,7 @@ local function add_markers(queue, route, amount, has_event)
   end
   redis.call('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. route, unpack(markers))
   if has_event then return end
-  redis.pcall('XADD', KEYS[1] .. 'wakeups', 'NOMKSTREAM', 'MAXLEN', '~', '1000', '*', 'e', 'wakeup ' .. queue .. ' ')
+  redis.pcall('XADD', KEYS[1] .. 'wakeups', 'NOMKSTREAM', 'MAXLEN', '~', '1000', '*', 'e', 'wakeup ' .. queue .. ' - \n')
 end
 
 local function wake_workers(queue, list, entries, has_event)

@@ -64,12 +64,8 @@ local function make_fairness()
     local key = KEYS[1] .. 'fair:' .. queue .. ':' .. fair_list
     while true do
       local tenant = redis.call('ZRANGE', key, 0, 0)[1]
-      if not tenant then return redis.call('ZREM', KEYS[1] .. 'ready-index:' .. queue, fair_list) end
-      local first_task = redis.call('LINDEX', KEYS[1] .. 'ready:' .. queue .. ':' .. fair_list .. tenant, 0)
-      if first_task then
-        return redis.call('ZADD', KEYS[1] .. 'ready-index:' .. queue,
-          ready_rank(first_task, fair_list, get_queue_settings(queue).strict), fair_list)
-      end
+      local first_task = tenant and redis.call('LINDEX', KEYS[1] .. 'ready:' .. queue .. ':' .. fair_list .. tenant, 0)
+      if first_task or not tenant then return rank_list(queue, fair_list, first_task) end
       redis.call('ZREM', key, tenant)
     end
   end

@@ -8,11 +8,11 @@ ARGV[1...]           ids, at most 50
 Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see lib/memory
 ]]
 --- @include lib/memory
-local BYTES_MAX = 262144
+--- @include lib/sizes
 local rows, bytes = {}, 0
 for at, id in ipairs(ARGV) do
   rows[at] = memory.row(id)
   bytes = bytes + #rows[at][3] + #rows[at][4]
-  if bytes >= BYTES_MAX then break end
+  if bytes >= PAGE_BYTES then break end
 end
 return rows

@@ -11,7 +11,8 @@ Returns  {{field, text, ...}, ...}  per id the HASH of lib/checkpoints; {} when 
 When the reply has 256 KiB, the tasks that are not complete get only the fields wait and until, and the field cursor.
 Call again for these, with the cursor of the first.
 ]]
-local FIELD_BYTES, bytes_left, all = 256, 256 * 1024, {}
+--- @include lib/sizes
+local FIELD_BYTES, bytes_left, all = 256, PAGE_BYTES, {}
 for i = 2, #ARGV do
   local key, cursor, flat, is_complete = KEYS[1] .. 'checkpoint:' .. ARGV[i], i == 2 and ARGV[1] or '0', {}, false
   local function add(field, text) flat[#flat + 1], flat[#flat + 2] = field, text end

@@ -10,7 +10,8 @@ Returns  {record, ...}  of the first ids, at least one; nil for a task that is g
 ]]
 --- @include lib/record
 --- @include lib/outcome
-local BYTES_MAX, LARGE = 256 * 1024, 16 * 1024
+--- @include lib/sizes
+local LARGE = 16 * 1024
 local result_max, reply, bytes = ARGV[1] == '0' and LARGE or math.huge, {}, 0
 for i = 1, #ARGV - 1 do
   local text = redis.pcall('GET', KEYS[1] .. 't:' .. ARGV[i + 1])
@@ -28,6 +29,6 @@ for i = 1, #ARGV - 1 do
     end
   end
   reply[i] = text
-  if bytes >= BYTES_MAX then break end
+  if bytes >= PAGE_BYTES then break end
 end
 return reply

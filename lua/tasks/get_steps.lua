@@ -11,12 +11,13 @@ Returns  {more, text, ...}  more: 1 when there is another page; text: as in task
 
 A page ends after 500 steps, or when it has 256 KiB.
 ]]
-local STEPS_MAX, BYTES_MAX = 500, 256 * 1024
+--- @include lib/sizes
+local STEPS_MAX = 500
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[1]) == 0 then return {} end
 local key, skip = KEYS[1] .. 'steps:' .. ARGV[1], tonumber(ARGV[2])
 local reply, bytes = { 0 }, 0
 for number = skip + 1, math.floor(redis.call('HLEN', key) / 2) do
-  if number > skip + STEPS_MAX or bytes >= BYTES_MAX then
+  if number > skip + STEPS_MAX or bytes >= PAGE_BYTES then
     reply[1] = 1
     break
   end

@@ -15,7 +15,8 @@ Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
 ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256 KiB.
 ]]
 --- @include lib/record
-local TASKS_MAX, BYTES_MAX = 100, 256 * 1024
+--- @include lib/sizes
+local TASKS_MAX = 100
 local reply, bytes = { '' }, 0
 for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], ARGV[2], 'LIMIT', 0, TASKS_MAX)) do
   local task = load_record(id)
@@ -30,7 +31,7 @@ for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], 
     reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait }
     bytes = bytes + #wait + #task.text
   end
-  if at == TASKS_MAX or bytes >= BYTES_MAX then
+  if at == TASKS_MAX or bytes >= PAGE_BYTES then
     reply[1] = id
     break
   end

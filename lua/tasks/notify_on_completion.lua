@@ -12,7 +12,8 @@ Returns  {record, ...}  per id: the record when the task has ended, "" when it h
 ]]
 --- @include lib/record
 --- @include lib/outcome
-local MAILBOXES_MAX, bytes_left = 16, 256 * 1024
+--- @include lib/sizes
+local MAILBOXES_MAX, bytes_left = 16, PAGE_BYTES
 local mailbox = ARGV[1]
 local reply = {}
 for i = 2, #ARGV do

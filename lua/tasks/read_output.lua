@@ -19,8 +19,9 @@ Returns  {page, ...}  for the first of them, as far as the budget goes. A page i
 The record of an unfinished task gets the flag f, so that its end and its spawns wake the readers. A user who only reads polls.
 ]]
 --- @include lib/record
+--- @include lib/sizes
 local SLICE, SLICES_MAX, READERS_TTL_MS = 4, 64, 60000
-local budget = 256 * 1024
+local budget = PAGE_BYTES
 local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS[1] .. 'lease')
 -- first, as Redis allows it at maxmemory: output can be read when Redis is full
 if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end

@@ -28,7 +28,7 @@ local waits = get_waits()
 local approved = ARGV[2] == 'approve'
 
 -- A step without a handler succeeds with the value, or fails.
-local function end_step(task, wait)
+local function end_step(task)
   waits.remove(task)
   if approved then return end_task(task, 's', ARGV[6], '') end
   local message = ARGV[4] .. ' rejected it' .. (ARGV[5] ~= '' and ': ' .. ARGV[5] or '')
@@ -61,7 +61,7 @@ end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
 log_decision(task)
 if wait.is_step then
-  end_step(task, wait)
+  end_step(task)
 else
   waits.resume(task, wait, '{' .. (approved and '"value":' .. ARGV[6] or '"error":"rejected"') .. ',' .. NAMED .. '}')
 end

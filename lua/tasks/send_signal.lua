@@ -21,7 +21,7 @@ stored under the nonce.
 --- @include lib/make_ready
 --- @include lib/finalize_task
 local waits = get_waits()
-local PAGE, bytes_left = 40, 256 * 1024
+local PAGE, bytes_left = 40, PAGE_BYTES
 local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]

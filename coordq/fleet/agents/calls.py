@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_ms
-from coordq.engine.call import Argument, Call, sum_of_pages
+from coordq.engine.call import Argument, Call, paged, sum_of_pages
 from coordq.fleet.agents.model import AgentProfile
 from coordq.work.tasks.calls.agent_totals import AgentTotals, read_totals
 
@@ -83,16 +83,12 @@ class RegistryDelta:
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
     """Register the agents of a worker; returns how many are new or changed, -1 for no room."""
     args = [text for name, one in agents.items() for text in (name, one.text())]
-    return Call("agents/set_hosted", 0, (worker, *args, ""), sum_of_pages, paged=True)
+    return paged("agents/set_hosted", 0, (worker, *args), sum_of_pages)
 
 
 def clear_hosted_agents(worker: str) -> Call[list[str]]:
     """Remove the agents of a worker; returns those that no worker has now."""
-
-    def read(reply: Any) -> list[str]:
-        return [name.decode() for name in reply[1]]
-
-    return Call("agents/clear_hosted", 0, (worker, ""), read, paged=True)
+    return paged("agents/clear_hosted", 0, (worker,), lambda got: [*map(bytes.decode, got[1])])
 
 
 def register_agent(
@@ -137,13 +133,13 @@ def set_stand_in(name: str, by: str, *, set_by: str) -> Call[str]:
 
 def expire_agents(epoch: int, *, after_s: float = STAND_IN_AFTER_S) -> Call[tuple[int, int]]:
     """Mark agents without workers as offline, and start stand-ins; returns how many of each."""
-    args = (epoch, round(after_s * 1000), "")
-    return Call("agents/expire", 0, args, lambda got: (sum(got[1]), sum(got[2])), paged=True)
+    args = (epoch, round(after_s * 1000))
+    return paged("agents/expire", 0, args, lambda got: (sum(got[1]), sum(got[2])))
 
 
 def get_agents(since: int = 0, *, live: bool = True) -> Call[RegistryDelta]:
     """Read the changes since a revision; 0: everything. live: also the infos of workers."""
-    return Call("agents/get", 0, (since, int(live), ""), _read_delta, paged=True)
+    return paged("agents/get", 0, (since, int(live)), _read_delta)
 
 
 def read_stand_ins(flat: Sequence[Any]) -> dict[str, StandIn]:

@@ -10,7 +10,7 @@ from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import is_whole
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.fleet.breakers.model import Thresholds, check_subject, invalid_breaker, read_thresholds
 
 OVERRIDES: Final = ("open", "closed", "reset")
@@ -176,10 +176,7 @@ def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
     """Read breakers; without names all, up to 1,000, last used first."""
     for subject in subjects:
         check_subject(subject)
-    args = (*subjects, "")
-    return Call(
-        "breakers/get", 0, args, lambda got: tuple(_view(*one) for one in got[1]), paged=True
-    )
+    return paged("breakers/get", 0, subjects, lambda got: tuple(_view(*one) for one in got[1]))
 
 
 def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:

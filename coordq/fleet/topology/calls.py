@@ -9,7 +9,7 @@ from coordq.base.ids import new_id
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.model import Topology, load_topology
 
@@ -102,7 +102,7 @@ def get_history() -> Call[tuple[TopologyVersion, ...]]:
         entries = dict.fromkeys(map(tuple, reply[1]))  # a new version repeats one on the next page
         return tuple(_read(*entry) for entry in entries)
 
-    return Call("topology/history", 0, ("",), read, paged=True)
+    return paged("topology/history", 0, (), read)
 
 
 def _read(version: int, at_ms: bytes, who: bytes, why: bytes, text: bytes) -> TopologyVersion:

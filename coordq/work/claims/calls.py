@@ -10,7 +10,7 @@ from typing import Any, Final
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.errors import Refused
 from coordq.work.tasks.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.tasks.calls.claim import Claim, can_serve, read_claim
@@ -110,7 +110,7 @@ def list_external_claims(shard: int) -> Call[dict[bytes, str]]:
         pairs = zip(reply[1][::2], reply[1][1::2], strict=True)
         return {key: name.decode(errors="replace") for key, name in pairs}
 
-    return Call("claims/list", shard, ("",), read, paged=True)
+    return paged("claims/list", shard, (), read)
 
 
 def renew_claim(

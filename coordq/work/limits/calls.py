@@ -8,7 +8,7 @@ from urllib.parse import unquote
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import read_each
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit, read_limit
 
 
@@ -99,7 +99,7 @@ def delete_limit(shard: int, name: str) -> Call[bool]:
 
 def release_waiting(shard: int, name: str) -> Call[None]:
     """Let the tasks that wait for a limit try again."""
-    return Call("limits/release_waiting", shard, (name, ""), lambda _: None, paged=True)
+    return paged("limits/release_waiting", shard, (name,), lambda _: None)
 
 
 def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:

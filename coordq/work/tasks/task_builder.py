@@ -107,7 +107,7 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
     return options_of_item
 
 
-def weight_of(request: TaskRequest, previous: TaskRequest) -> int:
+def redis_cost(request: TaskRequest, previous: TaskRequest) -> int:
     """Returns what a request costs Redis after `previous`, of the 500 that a call may cost."""
     template, spec = request.template, request.template.spec
     if template is not previous.template:
@@ -124,7 +124,7 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
     done: list[tuple[str, list[int]]] = []
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
     sizes: dict[tuple[int, str, BatchKey], int] = {}
-    weights: dict[tuple[int, str, BatchKey], int] = {}
+    costs: dict[tuple[int, str, BatchKey], int] = {}
     template, key = None, (0, "", (False, False))
     for at, request in enumerate(requests):
         if (
@@ -134,12 +134,12 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             shard = 0 if shards == 1 else shard_of(request.id)
             key = shard, template.on_full, template.batch_key
         places = open_.get(key)
-        if places is None or weights[key] >= BULK_MAX or sizes[key] >= PAGE_BYTES:
+        if places is None or costs[key] >= BULK_MAX or sizes[key] >= PAGE_BYTES:
             places = open_[key] = []
-            sizes[key] = weights[key] = 0
+            sizes[key] = costs[key] = 0
             done.append((key[1], places))
-        is_weighed = places and key[1] != "reject"
-        weights[key] += weight_of(request, requests[places[-1]]) if is_weighed else 1
+        is_charged = places and key[1] != "reject"
+        costs[key] += redis_cost(request, requests[places[-1]]) if is_charged else 1
         places.append(at)
         sizes[key] += len(request.args) + len(request.template.spec_line)
     return done
@@ -157,9 +157,9 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
         """Returns the size of the arguments and options."""
         return len(request.args) + len(request.template.spec_line)
 
-    def weight(self, request: TaskRequest, previous: TaskRequest | None) -> int:
+    def redis_cost(self, request: TaskRequest, previous: TaskRequest | None) -> int:
         """Returns more for a task with timers, or with other options than the last."""
-        return weight_of(request, previous) if previous else 1
+        return redis_cost(request, previous) if previous else 1
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.number_validation import is_number, is_whole
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.work.tasks.calls.agent_totals import AgentTotals, most_runs
 
 COUNTS: Final = ("succeeded", "failed", "worked_ms", "running")
@@ -69,7 +69,7 @@ def get_worker_infos() -> Call[list[dict[str, Any]]]:
         by_worker = dict(zip(reply[3][::2], reply[3][1::2], strict=True))
         return [info for text in by_worker.values() if (info := parse_object(text))]
 
-    return Call("supervisor/get_members", 0, ("",), read, paged=True)
+    return paged("supervisor/get_members", 0, (), read)
 
 
 @dataclass(slots=True)

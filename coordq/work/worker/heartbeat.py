@@ -30,7 +30,7 @@ from coordq.base.background_tasks import wait_for_event
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import SMALL_PAGE
+from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.errors import CoordqError, SchemaMismatch
 from coordq.work.process.redis_outages import OutageLog, last_call
 from coordq.work.tasks.calls.heartbeat import (
@@ -212,8 +212,7 @@ class Heartbeat:
         schedule, began = self._schedules[shard], clock.monotonic()
         schedule.expiry_s = math.inf
         lost: set[str] = set()
-        for first in range(0, max(1, len(claims)), CHUNK):
-            chunk = claims[first : first + CHUNK]
+        for chunk in list(chunks(claims, CHUNK)) or [[]]:
             sent_s = clock.monotonic()
             reply = await self._call(connection, shard, tuple(claim.member for _, claim in chunk))
             replied_s = clock.monotonic()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, paged
 from coordq.errors import invalid_message
 from coordq.fleet.bus import model as bodies
 from coordq.fleet.bus.model import Message, OutgoingMessage
@@ -72,7 +72,7 @@ def publish(
             replies += [PublishReply(message.id, 0, full=True) for message in run[taken:]]
         return replies
 
-    return Call("bus/publish", shard, (*args, ""), read, paged=True)
+    return paged("bus/publish", shard, args, read)
 
 
 def find_channel_cycle(source: str, target: str) -> Call[bool]:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from coordq.base.json_fields import JSONFields
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, read_group
 from coordq.fleet.bus.channel import check_channel
@@ -98,7 +98,7 @@ def list_channels(
     def read(reply: Any) -> list[ChannelView]:
         return [_read_channel(shard, row) for row in reply[1]]
 
-    return Call("bus/list_channels", shard, (" ".join(names), offset, limit, ""), read, paged=True)
+    return paged("bus/list_channels", shard, (" ".join(names), offset, limit), read)
 
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
@@ -120,7 +120,7 @@ def _read_channel(shard: int, reply: Any) -> ChannelView:
 
 def get_groups(shard: int, name: str = "") -> Call[list[GroupView]]:
     """List all groups, or only the group `name`."""
-    return Call("bus/get_groups", shard, (name, ""), _read_groups, paged=True)
+    return paged("bus/get_groups", shard, (name,), _read_groups)
 
 
 def _read_groups(reply: Any) -> list[GroupView]:
@@ -223,7 +223,7 @@ def search_delivery_log(shard: int, message_id: str) -> Call[list[DeliveryLogLin
     def read(reply: Any) -> list[DeliveryLogLine]:
         return [DeliveryLogLine(*line.decode(errors="replace").split(" ", 4)) for line in reply[1]]
 
-    return Call("bus/search_delivery_log", shard, (message_id, ""), read, paged=True)
+    return paged("bus/search_delivery_log", shard, (message_id,), read)
 
 
 def get_open_deliveries(
@@ -284,7 +284,7 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
 
 def get_channel_capacities(shard: int) -> Call[list[ChannelCapacity]]:
     """All capacities that were set, sorted by name. They are the same on every shard."""
-    return Call("bus/get_channel_capacities", shard, ("",), _read_capacities, paged=True)
+    return paged("bus/get_channel_capacities", shard, (), _read_capacities)
 
 
 def _read_capacities(reply: Any) -> list[ChannelCapacity]:

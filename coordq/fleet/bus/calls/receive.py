@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, paged
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
 
@@ -144,7 +144,7 @@ def ack_and_receive(
         how = str(sum(numbers)) if each.verdict == "a" else f"{each.delay_ms} {each.reason}"
         args += (each.verdict, each.group, each.place, how)
         args += (" ".join(map(str, numbers)), len(ids), *ids)
-    return Call("bus/ack_and_receive", shard, (*args, ""), _read_result, paged=True)
+    return paged("bus/ack_and_receive", shard, args, _read_result)
 
 
 def _limits_line(routes: dict[str, int]) -> str:

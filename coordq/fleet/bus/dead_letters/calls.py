@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
-from coordq.engine.call import Call, sum_of_pages
+from coordq.engine.call import Call, paged, sum_of_pages
 from coordq.errors import InvalidOption
 from coordq.fleet.bus.channel import PRIORITIES
 from coordq.fleet.bus.model import Message, read_message
@@ -67,7 +67,7 @@ def list_dead_letters(
     def read(reply: Any) -> list[DeadMessage]:
         return [_read_dead_message(shard, entry.decode(), fields) for entry, fields in reply[1]]
 
-    return Call("bus/list_dead_letters", shard, (before, limit, ""), read, paged=True)
+    return paged("bus/list_dead_letters", shard, (before, limit), read)
 
 
 def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessage:
@@ -109,7 +109,7 @@ def requeue_dead_letters(shard: int, entries: Sequence[str], *, nonce: str) -> C
 
     The others, or their groups, do not exist any more. nonce: as in `publish`.
     """
-    return Call("bus/requeue_dead_letters", shard, (nonce, *entries, ""), sum_of_pages, paged=True)
+    return paged("bus/requeue_dead_letters", shard, (nonce, *entries), sum_of_pages)
 
 
 def purge_dead_letters(shard: int, entries: Sequence[str]) -> Call[int]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, paged
 from coordq.errors import from_code
 from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
@@ -199,9 +199,7 @@ def get_session(
         view = read_view(session_id, fields, raw_participants=people, raw_deliveries=places)
         return view, [turn for turn in found if turn is not None]
 
-    return Call(
-        "sessions/get", shard_of(session_id), (session_id, after, limit, ""), read, paged=True
-    )
+    return paged("sessions/get", shard_of(session_id), (session_id, after, limit), read)
 
 
 def list_sessions(

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from coordq.base.json_fields import JSONFields, parse_object, read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape, read_int
-from coordq.engine.call import Argument, Call
+from coordq.engine.call import Argument, Call, paged
 from coordq.fleet.supervisor.membership.phi_accrual import DEFAULT_BEAT_MS
 from coordq.work.worker.agent_stats import whole_or_zero
 
@@ -182,8 +182,7 @@ def read_heartbeats(
     last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
     workers whose info is needed.
     """
-    args: tuple[Argument, ...] = (epoch, last_read_ms, *wanted, "")
-    return Call("supervisor/read_heartbeats", 0, args, _read_snapshot, paged=True)
+    return paged("supervisor/read_heartbeats", 0, (epoch, last_read_ms, *wanted), _read_snapshot)
 
 
 def _read_snapshot(reply: Any) -> FleetSnapshot:

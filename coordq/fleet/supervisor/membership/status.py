@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.fleet.supervisor.calls import Leader, LeadershipStatus, SupervisorInfo
 from coordq.fleet.supervisor.membership.failure_detector import quorum_status
 from coordq.fleet.supervisor.membership.member_list import (
@@ -63,7 +63,7 @@ def get_members() -> Call[FleetData]:
             read_only=parse_read_only(readonly),
         )
 
-    return Call("supervisor/get_members", 0, ("",), read, paged=True)
+    return paged("supervisor/get_members", 0, (), read)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.base import clock, metrics
 from coordq.engine import keys, schema
+from coordq.engine.call import chunks
 from coordq.engine.scan import scan_flat
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events, set_leader_report
@@ -197,8 +198,7 @@ class WorkerMonitor(LeaderService):
         news = memory if memory != self._saved_state else ""
         if not changes and not news:
             return
-        for first in range(0, max(1, len(changes)), CHANGES_PAGE):
-            part = changes[first : first + CHANGES_PAGE]
+        for part in list(chunks(changes, CHANGES_PAGE)) or [[]]:
             answers = await term.run(update_members(term.epoch, part, detector_state=news))
             detector.confirm(answers, found)
             dead = [entry.member for entry in part if entry.verb == "dead"]

@@ -11,6 +11,7 @@ from typing import Final, Unpack
 from coordq.base.clock import redis_now_ms
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
+from coordq.engine.scan import scan_set
 from coordq.integrations.rq import keys
 from coordq.integrations.rq.calls import TASK_NAME
 from coordq.integrations.rq.model import (
@@ -166,12 +167,5 @@ async def add_backlog(engine: AsyncEngine, stats: NamespaceStats) -> NamespaceSt
 
 
 async def _queue_names(engine: AsyncEngine) -> list[str]:
-    names: set[str] = set()
-    cursor = 0
-    while cursor or await jobs.has_rq(engine):
-        page = await try_command(engine, "SSCAN", keys.queues(), cursor, "COUNT", PAGE)
-        cursor, members = (int(page[0]), page[1]) if page else (0, ())
-        names |= {one.decode(errors="replace").removeprefix(keys.queue("")) for one in members}
-        if not cursor:
-            break
-    return sorted(names)
+    names = await scan_set(engine, 0, keys.queues()) if await jobs.has_rq(engine) else set()
+    return sorted({name.removeprefix(keys.queue("")) for name in names})

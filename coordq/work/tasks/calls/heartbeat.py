@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine import keys
-from coordq.engine.call import SMALL_PAGE, Argument, Call, sum_of_pages
+from coordq.engine.call import SMALL_PAGE, Argument, Call, paged, sum_of_pages
 from coordq.engine.schema import read_time
 from coordq.work.tasks.calls.claim import LEASE_MS
 
@@ -180,8 +180,8 @@ def release_worker_claims(
     reason: as for `release`. epoch: the leader's; None for others. Raises StaleEpoch when it is
     over.
     """
-    args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, reason, "")
-    return Call("tasks/release_worker_claims", shard, args, sum_of_pages, paged=True)
+    args: tuple[Argument, ...] = ("" if epoch is None else epoch, worker, reason)
+    return paged("tasks/release_worker_claims", shard, args, sum_of_pages)
 
 
 def release(
@@ -196,7 +196,5 @@ def release(
     claimants: also release what these were granted last, whether or not they received it.
     reason: "shutdown", or "crash", which counts as a crash of the task.
     """
-    args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys, "")
-    return Call(
-        "tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])), paged=True
-    )
+    args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
+    return paged("tasks/release", shard, args, lambda reply: tuple(map(bytes.decode, reply[1])))

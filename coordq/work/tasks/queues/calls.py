@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_name
 from coordq.base.untrusted_data import check_shape, valid_fields
-from coordq.engine.call import SMALL_PAGE, Call, sum_of_pages
+from coordq.engine.call import SMALL_PAGE, Call, paged, sum_of_pages
 from coordq.errors import InvalidOption, UnrecognizedData
 
 LIMIT_MAX: Final = 2**53
@@ -159,8 +159,7 @@ def set_queue_options(
     check_name("queue", name)
     chosen = _checked(settings)
     args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
-    script = "tasks/set_queue_options"
-    return Call(script, shard, (*args, ""), lambda got: read_queue(name, got[1], -1), paged=True)
+    return paged("tasks/set_queue_options", shard, args, lambda got: read_queue(name, got[1], -1))
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
@@ -190,8 +189,7 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
 
 def purge_queue(shard: int, name: str, *, limit: int = SMALL_PAGE) -> Call[int]:
     """Cancel ready and scheduled tasks, `limit` in each page. The reply is how many."""
-    args = (check_name("queue", name), limit, "")
-    return Call("tasks/purge_queue", shard, args, sum_of_pages, paged=True)
+    return paged("tasks/purge_queue", shard, (check_name("queue", name), limit), sum_of_pages)
 
 
 def get_queues(

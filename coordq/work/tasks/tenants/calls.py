@@ -10,7 +10,7 @@ from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.base.untrusted_data import count_or_zero
-from coordq.engine.call import Call
+from coordq.engine.call import Call, paged
 from coordq.errors import InvalidInput
 
 WEIGHT_MIN: Final = 0.001
@@ -64,7 +64,7 @@ def _read(reply: Any) -> list[TenantView]:
 
 def list_tenants(shard: int, *, name: str = "") -> Call[list[TenantView]]:
     """List the tenants of a shard, or only `name`."""
-    return Call("tasks/list_tenants", shard, (name, ""), _read, paged=True)
+    return paged("tasks/list_tenants", shard, (name,), _read)
 
 
 def set_tenant_weight(
@@ -76,8 +76,8 @@ def set_tenant_weight(
     whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
     """
     text = "" if weight is None else repr(check_weight(weight))
-    args = (check_name("tenant", name), text, check_name("queue", queue) if queue else "", "")
-    return Call("tasks/set_tenant_weight", shard, args, lambda reply: reply[1] == 1, paged=True)
+    args = (check_name("tenant", name), text, check_name("queue", queue) if queue else "")
+    return paged("tasks/set_tenant_weight", shard, args, lambda reply: reply[1] == 1)
 
 
 def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -16,11 +15,12 @@ from coordq.engine.schema import read_time
 from coordq.errors import CoordqError
 from coordq.work.claims.calls import routes_of
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, join_routes
+from coordq.work.tasks.events.model import read_entry
 from coordq.work.worker.executor.claim_filter import PAIRS_MAX, QUEUES_MAX, ROUTES_MAX, ClaimFilter
 
 SWEEP_S: Final = 30
 """How often all queues are checked, in case an entry of a stream was lost."""
-_QUEUE: Final = re.compile(rb"(?!running |succeeded |failed |cancelled )\S+ ([!-~]+) ")
+_NO_NEW_TASK: Final = frozenset({"running", "succeeded", "failed", "cancelled"})
 
 
 class QueueWindow:
@@ -96,7 +96,8 @@ class QueueWindow:
         words = (b"COUNT", b"%d" % PAGE, *block, *streams)
         for key, entries in await connection.execute("XREAD", *words, timeout_s=block_s) or ():
             self._positions[key] = entries[-1][0]
-            names = (found[1].decode() for _, one in entries if (found := _QUEUE.match(one[1])))
+            events = (next(read_entry(connection.shard, entry), None) for entry in entries)
+            names = (event.queue for event in events if event and event.kind not in _NO_NEW_TASK)
             self._candidates |= {name: object() for name in names if name in self._filter.weights}
             if len(entries) == PAGE:  # far behind: a sweep is cheaper than the rest
                 self._sweep_at = 0.0

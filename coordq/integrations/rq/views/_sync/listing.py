@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final, Unpack
 
 from coordq.base.clock import redis_now_ms
+from coordq.engine._sync.scan import scan_set
 from coordq.engine.call import PAGE
 from coordq.engine.sync_engine import Engine
 from coordq.integrations.rq import keys
@@ -163,12 +164,5 @@ def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
 
 
 def _queue_names(engine: Engine) -> list[str]:
-    names: set[str] = set()
-    cursor = 0
-    while cursor or jobs.has_rq(engine):
-        page = try_command(engine, "SSCAN", keys.queues(), cursor, "COUNT", PAGE)
-        cursor, members = (int(page[0]), page[1]) if page else (0, ())
-        names |= {one.decode(errors="replace").removeprefix(keys.queue("")) for one in members}
-        if not cursor:
-            break
-    return sorted(names)
+    names = scan_set(engine, 0, keys.queues()) if jobs.has_rq(engine) else set()
+    return sorted({name.removeprefix(keys.queue("")) for name in names})
