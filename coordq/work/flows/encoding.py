@@ -255,5 +255,7 @@ class StagedAddition:
         children = Counter(child for child, _ in self._joins)
         parents = (parent for step in self.steps for parent, _ in edges_into(step))
         existing = Counter(parent for parent in parents if parent not in self._ids)
-        counts = [[len(one), *chain(*one.items())] for one in (children, existing)]
-        return (graph, 0, 0, len(self._links), *_links(self._links), *chain(*counts))
+        counts: list[Any] = []
+        for one in (children, existing):
+            counts += (len(one), *chain(*one.items()))
+        return (graph, 0, 0, len(self._links), *_links(self._links), *counts)

@@ -99,7 +99,7 @@ def test_a_long_search_for_a_cycle_continues_in_later_calls(
     flows: FlowClient, shape: str, *, is_cycle: bool
 ) -> None:
     """The task is suspended meanwhile, and fails only if there is a cycle."""
-    first, apart, between = step("first"), step("apart"), []
+    first, apart, between = step("first"), step("apart"), list[PlannedStep]()
     for n in range(250):
         between.append(step(f"b{n}", between[-1] if between and shape == "deep" else first))
     last = step("last", between[-1] if is_cycle else apart)
