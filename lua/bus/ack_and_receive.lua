@@ -16,17 +16,17 @@ ARGV[6...]         settled messages, for one group and stream each:
          verdict   a acknowledged | n not acknowledged | r returned unhandled, which does not count as a
                    delivery | d dead letter | x dropped | p returned and deferred | s a suspect begins to run alone
          group, stream   a stream is <lane><channel>, see lib/channel
-         how       a: bytes of h and b of all of them; else "<delay_ms> <reason>": n: how long until it is
+         how       a: bytes of all their headers and bodies; else "<delay_ms> <reason>": n: how long until it is
                    delivered again; d, and n after the last delivery: why it is a dead letter; p: "<route> <tried>"
-         numbers   "number number ...", one for each entry: a: its size, bytes of h and b; else which delivery
+         numbers   "number number ...", one for each entry: a: bytes of its header and body; else which delivery
                    it was, as `attempt` said
          amount    how many ids of entries follow, 1 to 500
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
 Returns  {cursor} if settling, or looking at many groups, has used up the budget, else {"", batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
-                      header, body, and if the width is 4 "<expires_ms or nothing> <channel, if it was
-                      requeued>". A stream that begins with e holds events, with the text of lib/event as body;
+                      then "<header>\n<body>" if the width is 2, else header, "<expires_ms or nothing> <channel, if it was
+                      requeued>", body. A stream that begins with e holds events, with the text of lib/event as body;
                       ebus.gap: some events were missed. For a worker " <state><tried>" may follow the width
          next_due_ms  from now until a held message is delivered again, -1 when there is none
          more         1 when there may be more for this consumer right now
@@ -57,35 +57,24 @@ local function counts_later(group, attempt)
   return prefetches and (attempt > 1 or (get_group_settings(group) or {}).deliveries == 1)
 end
 
-local function split_fields(fields)
-  local header, body, ends, channel = '', '', '', ''
-  for i = 1, #fields, 2 do
-    local name, value = fields[i], fields[i + 1]
-    if name == 'h' then header = value
-    elseif name == 'b' or name == 'e' then body = value
-    elseif name == 'x' then ends = value
-    elseif name == 'c' then channel = value end
-  end
-  return header, body, ends .. ' ' .. channel
-end
-
 -- Adds to one flat list, because Redis sends each nested list in a packet of its own.
 local function add_batch(group, stream, attempt, entries, note)
-  local at, width, bytes = #batches + 1, 3, 0
+  local at, width, bytes = #batches + 1, 2, 0
   for i = 1, #entries do
-    local fields = entries[i][2]
-    if #fields ~= 4 or fields[1] ~= 'h' or fields[3] ~= 'b' then width = 4 end
+    if entries[i][2][1] ~= 'm' then width = 4 end
   end
   if counts_later(group, attempt) then attempt = -attempt end
   batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
   if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
   for i = 1, #entries do
-    local fields = entries[i][2]
-    local header, body, details = fields[2], fields[4], nil
-    if width == 4 then header, body, details = split_fields(fields) end
-    batches[at + 1], batches[at + 2], batches[at + 3] = entries[i][1], header, body
-    if details then batches[at + 4] = details end
-    at, bytes = at + width, bytes + #header + #body
+    local entry = entries[i]
+    local text = entry[2][2]
+    if width == 4 then
+      local header, body, ends, channel = split_fields(entry[2])
+      text, batches[at + 3], batches[at + 4], bytes = header, ends .. ' ' .. channel, body, bytes + #body
+    end
+    batches[at + 1], batches[at + 2] = entry[1], text
+    at, bytes = at + width, bytes + #text
   end
   budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
 end

@@ -10,7 +10,8 @@ ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that fi
 ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
          lane      c critical, n normal, l low
-         amount    how many follow, each: expires_ms (from now; 0 = never), header, body
+         amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small message that never
+                   expires is cheaper to deliver as: "", "<header>\n<body>", ""
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
 Returns  {cursor, {text}}. The cursor is "" after the last batch. The text has "<receivers> <taken> ..." for each batch
@@ -105,17 +106,19 @@ local function append(channel, lane, at, amount)
   if mode == 'loop' then entries_max, bytes_max = entries_max + 10000, bytes_max + 33554432 end
   for i = 1, amount do
     local expires, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
-    local size = #header + #body + ENTRY_BYTES
+    local size = #header + #body + ENTRY_BYTES - (expires == '' and 1 or 0)
     local fits = channel.entries + 1 <= entries_max and channel.b + size <= bytes_max
     if not fits and not has_room(channel, lane, size) and not make_room(channel, lane, size) then break end
-    if expires == '0' then
+    if expires == '' then
+      added[i] = call('XADD', key, '*', 'm', header)
+    elseif expires == '0' then
       added[i] = call('XADD', key, '*', 'h', header, 'b', body)
     else
       added[i] = call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%d', now + expires))
+      channel.largest = math.max(channel.largest, 16384) -- each may become a dead letter
     end
     channel.entries, channel.b = channel.entries + 1, channel.b + size
     if size > channel.largest then channel.largest = size end
-    if expires ~= '0' then channel.largest = math.max(channel.largest, 16384) end -- each may become a dead letter
     at = at + 3
   end
   return added

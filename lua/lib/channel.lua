@@ -3,6 +3,8 @@ lib/channel: stores messages until every group has acknowledged them.
 
 A channel has a STREAM for each priority that was used, bus:s:<lane><channel>, with lane c, n or l. Its groups are
 native consumer groups of these streams. In the code a stream is named by <lane><channel>.
+An entry has the fields h header, b body, and perhaps x when it expires or c its original channel. Most have only m
+instead, "<header>\n<body>", because each field costs time when it is read.
 HASH bus:ch:<channel>
   v      the version of the subscriptions that bus:channel-groups:<channel> is up to date with, see lib/match_groups
   lanes  those that have a stream
@@ -150,11 +152,21 @@ local function write_channels()
   end
 end
 
-local function size_of(fields)
-  local size = 0
-  for i = 2, #fields, 2 do
-    local name = fields[i - 1]
-    if name == 'h' or name == 'b' then size = size + #fields[i] end
+-- Returns the header and the body of an entry, when it expires, and its original channel; "" for what it lacks.
+local function split_fields(fields)
+  local header, body, ends, channel = '', '', '', ''
+  for i = 1, #fields, 2 do
+    local name, value = fields[i], fields[i + 1]
+    if name == 'm' then header, body = string.match(value, '^([^\n]*)\n?(.*)')
+    elseif name == 'h' then header = value
+    elseif name == 'b' or name == 'e' then body = value
+    elseif name == 'x' then ends = value
+    elseif name == 'c' then channel = value end
   end
-  return size
+  return header, body, ends, channel
+end
+
+local function size_of(fields)
+  local header, body = split_fields(fields)
+  return #header + #body
 end

@@ -3,16 +3,12 @@ lib/dead_letter_message: makes a dead letter of a message that will not be deliv
 
 STREAM bus:dead, capped at ten thousand. Fields: g the group that did not handle it, "" for all that had not read
 it; c the channel, l the lane, r the reason, n how often it was delivered, h and b header and body,
-t the traceback: what follows the character 31 in the reason that is given.
+t the traceback: what follows the character 31 in the reason that is given. Needs lib/channel.
 ]]
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   local DEAD_MAX = '10000'
-  local header, body, original = '', '', channel
-  for i = 1, #fields, 2 do
-    if fields[i] == 'h' then header = fields[i + 1]
-    elseif fields[i] == 'b' then body = fields[i + 1]
-    elseif fields[i] == 'c' then original = fields[i + 1] end
-  end
+  local header, body, _, original = split_fields(fields)
+  if original == '' then original = channel end
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
   redis.call('XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*', 'g', group, 'c', original, 'l', lane,

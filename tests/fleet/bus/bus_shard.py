@@ -275,7 +275,7 @@ class BusShard:
 
 def _size(flat: list[bytes]) -> int:
     fields = dict(zip(flat[::2], flat[1::2], strict=True))
-    return len(fields[b"h"]) + len(fields[b"b"])
+    return len(fields[b"m"]) - 1 if b"m" in fields else len(fields[b"h"]) + len(fields[b"b"])
 
 
 def group_of(name: str, *patterns: str, **options: Any) -> ConsumerGroup:

@@ -6,6 +6,8 @@ Each requester has a Redis stream that receives its replies.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from coordq.base.untrusted_data import READ_ERRORS
@@ -16,6 +18,8 @@ from coordq.fleet.bus.model import Message, OutgoingMessage
 
 BATCH_MAX: Final = 250
 BATCH_BYTES: Final = 1024 * 1024
+JOINED_MAX: Final = 1024
+"""A body up to this size shares one field with its header. Splitting that copies the body."""
 MODES: Final = ("wait", "reject", "shed")
 LOOP: Final = "loop"
 """The mode "wait" with a reserve, for a listener that publishes to where its message came from."""
@@ -48,16 +52,13 @@ def publish(
     """
     args: list[Argument] = [nonce, mode]
     run_lengths: list[int] = []
-    stream, amount_at = ("", ""), 0
-    for message in messages:
-        if (message.channel, message.lane) != stream:
-            stream = message.channel, message.lane
-            amount_at = len(args) + 2
-            args += (message.channel, message.lane, 0)
-            run_lengths.append(0)
-        run_lengths[-1] += 1
-        args[amount_at] = run_lengths[-1]
-        args += (message.expires_ms, message.header, message.body)
+    for stream, messages_of_stream in groupby(messages, attrgetter("channel", "lane")):
+        run = list(messages_of_stream)
+        run_lengths.append(len(run))
+        args += (*stream, len(run))
+        for _, _, _, header, body, expires_ms in run:
+            is_joined = not expires_ms and len(body) <= JOINED_MAX
+            args += (b"", header + b"\n" + body, b"") if is_joined else (expires_ms, header, body)
 
     def read(reply: Any) -> list[PublishReply]:
         numbers = [int(word) for word in b" ".join(reply[1]).split()]

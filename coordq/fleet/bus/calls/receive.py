@@ -175,21 +175,20 @@ def _read_result(reply: Any) -> ReceiveResult:
         group, place, *numbers = words[at].decode().split(" ")
         attempt, amount, width = map(int, numbers[:3])
         end = at + 1 + width * amount
-        ids, headers, bodies, *details = (
-            words[at + 1 + column : end : width] for column in range(width)
-        )
+        ids, texts, *rest = (words[at + column : end : width] for column in range(1, width + 1))
+        parts = zip(texts, *rest, strict=True) if rest else [one.partition(b"\n") for one in texts]
         batch = [
             ReceivedEntry(
                 group, place, entry.decode(), len(header) + len(body), attempt, header, body
             )
-            for entry, header, body in zip(ids, headers, bodies, strict=True)
+            for entry, (header, _, body) in zip(ids, parts, strict=True)
         ]
         for note in numbers[3:]:
             tried = tuple(filter(None, note[1:].split(",")))
             batch = [one._replace(suspicion=note[0].strip("-"), tried=tried) for one in batch]
         if attempt < 0:
             batch = [each._replace(attempt=-attempt, counted=False) for each in batch]
-        given += map(_with_details, batch, *details) if details else batch
+        given += map(_with_details, batch, rest[0]) if rest else batch
         at = end
     return ReceiveResult(
         tuple(given),
