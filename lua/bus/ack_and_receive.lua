@@ -25,8 +25,8 @@ last     cursor    "" to begin, then what the last call returned; the other argu
 
 Returns  {cursor} if settling, or looking at many groups, has used up the budget, else {"", batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
-                      then "<header>\n<body>" if the width is 2, else header, "<expires_ms or nothing> <channel, if it was
-                      requeued>", body. A stream that begins with e holds events, with the text of lib/event as body;
+                      then "<header>\n<body>" if the width is 2, else header, "<expires_ms or nothing> <channel, if it
+                      was requeued>", body. A stream that begins with e holds events, with the text of lib/event as body;
                       ebus.gap: some events were missed. For a worker " <state><tried>" may follow the width
          next_due_ms  from now until a held message is delivered again, -1 when there is none
          more         1 when there may be more for this consumer right now
@@ -67,13 +67,12 @@ local function add_batch(group, stream, attempt, entries, note)
   batches[at] = string.format('%s %s %d %d %d', group, stream, attempt, #entries, width)
   if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
   for i = 1, #entries do
-    local entry = entries[i]
-    local text = entry[2][2]
+    local text = entries[i][2][2]
     if width == 4 then
-      local header, body, ends, channel = split_fields(entry[2])
+      local header, body, ends, channel = split_fields(entries[i][2])
       text, batches[at + 3], batches[at + 4], bytes = header, ends .. ' ' .. channel, body, bytes + #body
     end
-    batches[at + 1], batches[at + 2] = entry[1], text
+    batches[at + 1], batches[at + 2] = entries[i][1], text
     at, bytes = at + width, bytes + #text
   end
   budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES

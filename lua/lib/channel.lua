@@ -157,7 +157,9 @@ local function split_fields(fields)
   local header, body, ends, channel = '', '', '', ''
   for i = 1, #fields, 2 do
     local name, value = fields[i], fields[i + 1]
-    if name == 'm' then header, body = string.match(value, '^([^\n]*)\n?(.*)')
+    if name == 'm' then
+      local at = string.find(value, '\n', 1, true) or #value + 1
+      header, body = string.sub(value, 1, at - 1), string.sub(value, at + 1)
     elseif name == 'h' then header = value
     elseif name == 'b' or name == 'e' then body = value
     elseif name == 'x' then ends = value

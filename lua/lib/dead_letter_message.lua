@@ -8,11 +8,10 @@ t the traceback: what follows the character 31 in the reason that is given. Need
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
   local DEAD_MAX = '10000'
   local header, body, _, original = split_fields(fields)
-  if original == '' then original = channel end
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
-  redis.call('XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*', 'g', group, 'c', original, 'l', lane,
-    'r', reason, 'n', attempts, 'h', header, 'b', body, 't', traceback)
+  redis.call('XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*', 'g', group, 'c', original ~= '' and original or channel,
+    'l', lane, 'r', reason, 'n', attempts, 'h', header, 'b', body, 't', traceback)
   budget = budget - 4 - (#header + #body + #traceback) / COMMAND_BYTES
   if group ~= '' then change_counter(group, 'dead', 1) end
 end

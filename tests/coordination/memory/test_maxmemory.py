@@ -30,10 +30,10 @@ def tiers(server: Server) -> Iterator[Tiers]:
         yield tiers
 
 
-def share(server: Server) -> float:
+def share(server: Server, maxmemory: int = MAXMEMORY) -> float:
     """The part of maxmemory that the keys of the memory use, as Redis measures it."""
     keys = server.ask("KEYS", "*memory:*")
-    return float(sum(server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys) / MAXMEMORY)
+    return float(sum(server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys) / maxmemory)
 
 
 @pytest.mark.parametrize(("size", "ttl"), [(1, None), (2000, 600)])
@@ -41,6 +41,8 @@ def test_without_a_store_adds_are_refused_and_tasks_are_not(
     server: Server, tiers: Tiers, size: int, ttl: int | None
 ) -> None:
     """Vectors count too. Nothing is deleted, searches go on, and forgetting makes room."""
+    maxmemory = 2 * MAXMEMORY  # Redis 7.4 counts the heap of Lua, and needs almost 3 MiB for itself
+    server.config(maxmemory=str(maxmemory))
     memory, ids = tiers.memory.using(embedder=lambda texts: [[1] * 768] * len(texts)), list[str]()
     with raises_code("memory-full", match="a quarter of Redis's maxmemory"):
         ids.extend(memory.add(f"fact {n} {'x' * size}", ttl=ttl).id for n in range(10_000))
@@ -50,7 +52,7 @@ def test_without_a_store_adds_are_refused_and_tasks_are_not(
         tiers.engine.run(record(7, 0, (b"", b"1-1"), [], [new_entry("event " * 1000)]))
     tiers.maintain()
 
-    assert 0.15 < share(server) < 0.33
+    assert 0.15 < share(server, maxmemory) < 0.33
     assert tiers.client.tasks.enqueue("work", {"text": "x" * 100_000})
     assert (memory.scopes(), len(memory.search("fact"))) == ({"global": len(ids)}, 10)
     list(map(memory.forget, ids[:20]))

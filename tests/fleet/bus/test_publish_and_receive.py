@@ -6,7 +6,8 @@ from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, subscribe
 from coordq.fleet.bus.calls.publish import PublishReply
 from coordq.fleet.bus.calls.receive import settle_all
-from tests.fleet.bus.bus_shard import BusShard
+from coordq.fleet.bus.dead_letters.calls import requeue_dead_letters
+from tests.fleet.bus.bus_shard import BusShard, nonce
 
 # -- who hears what ----------------------------------------------------------------------------
 
@@ -24,6 +25,25 @@ def test_every_group_receives_a_message_once(bus: BusShard) -> None:
     assert bus.receive_bodies("a", consumer="r2") == [2]
     assert bus.receive_bodies("b") == [1, 2]
     assert bus.receive_bodies("c") == []
+
+
+def test_entries_with_one_field_and_with_several_are_read_together(bus: BusShard) -> None:
+    """Large messages have the fields that earlier builds wrote for all. Each can be requeued."""
+    bus.new_group("g", "t")
+    bodies = ["small", "large" * 1000, "two\nlines"]
+    bus.publish("t", *bodies)
+    stored = bus.execute("XRANGE", keys.stream(bus.root, "nt"), "-", "+")
+    assert [fields[::2] for _, fields in stored] == [[b"m"], [b"h", b"b"], [b"m"]]
+
+    given = bus.receive("g").entries
+    assert [each.message().body for each in given] == bodies
+    bus.ack(given[0])
+    bus.audit()
+    bus.settle("d", *given[1:])
+    bus.audit()
+
+    bus.run(requeue_dead_letters(0, [each.id[2:] for each in bus.dead_letters()], nonce=nonce()))
+    assert bus.receive_bodies("g") == [bodies[2], bodies[1]]
 
 
 def test_a_large_batch_leaves_no_trace_in_the_index(bus: BusShard) -> None:

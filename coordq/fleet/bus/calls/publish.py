@@ -19,7 +19,7 @@ from coordq.fleet.bus.model import Message, OutgoingMessage
 BATCH_MAX: Final = 250
 BATCH_BYTES: Final = 1024 * 1024
 JOINED_MAX: Final = 1024
-"""A body up to this size shares one field with its header. Splitting that copies the body."""
+"""Up to this size a message is stored in one field; a dead letter needs a copy of its parts."""
 MODES: Final = ("wait", "reject", "shed")
 LOOP: Final = "loop"
 """The mode "wait" with a reserve, for a listener that publishes to where its message came from."""
@@ -57,7 +57,7 @@ def publish(
         run_lengths.append(len(run))
         args += (*stream, len(run))
         for _, _, _, header, body, expires_ms in run:
-            is_joined = not expires_ms and len(body) <= JOINED_MAX
+            is_joined = not expires_ms and len(header) + len(body) <= JOINED_MAX
             args += (b"", header + b"\n" + body, b"") if is_joined else (expires_ms, header, body)
 
     def read(reply: Any) -> list[PublishReply]:
