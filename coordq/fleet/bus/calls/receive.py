@@ -201,8 +201,8 @@ def _read_result(reply: Any) -> ReceiveResult:
 def _with_details(given: ReceivedEntry, details: bytes) -> ReceivedEntry:
     """Add when a message expires, and the channel of a requeued one."""
     expires, _, channel = details.decode(errors="replace").partition(" ")
-    expires_ms = count_or_zero(expires)
-    return given._replace(expires_ms=expires_ms, channel=channel)
+    is_plain = not expires and not channel
+    return given if is_plain else given._replace(expires_ms=count_or_zero(expires), channel=channel)
 
 
 def extend_consumer(shard: int, consumer: str, *, keep_s: float, hold_ms: int = 0) -> Call[int]:
