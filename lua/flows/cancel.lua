@@ -17,15 +17,7 @@ From the first call on nothing is added to the flow, and it will end as cancelle
 Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
 due member f<flow> continues.
 ]]
---- @include lib/clock
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
---- @include lib/promote
---- @include lib/cancel
 local CALLER_MS = 1000
 local flow, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local key = KEYS[1] .. 'flow:' .. flow
@@ -40,6 +32,7 @@ end
 if not facts[2] then
   redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
 end
+work_left = work_left / 2 -- for their edges; the page itself takes the other half
 local more = get_flows().cancel_page(flow, offset, limit, ARGV[4], CALLER_MS)
 flush_changes()
 if more then return { 'more', offset + limit } end

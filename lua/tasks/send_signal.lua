@@ -17,16 +17,11 @@ Tasks that waited when the signal was first sent get it once, however often the 
 stored under the nonce.
 ]]
 --- @include lib/layout
---- @include lib/clock
---- @include lib/record
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
 --- @include lib/make_ready
---- @include lib/suspend
 --- @include lib/finalize_task
 local waits = get_waits()
-local PAGE, bytes_left = 40, 256 * 1024
+local PAGE, bytes_left = 40, PAGE_BYTES
 local REMEMBERED_MS = 60000
 local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]
