@@ -10,16 +10,16 @@ from coordq.engine.call import PAGE
 
 async def scan_set(engine: AsyncEngine, shard: int, key: str) -> set[str]:
     """Returns the members of a SET."""
-    return {one.decode(errors="replace") for one in await scan_flat(engine, shard, "SSCAN", key)}
+    return {one.decode(errors="replace") for one in await scan_as_list(engine, shard, "SSCAN", key)}
 
 
 async def scan_pairs(engine: AsyncEngine, shard: int, command: str, key: str) -> dict[str, bytes]:
     """Returns the values of a HASH by field (HSCAN), or the scores of a ZSET by member (ZSCAN)."""
-    flat = await scan_flat(engine, shard, command, key)
+    flat = await scan_as_list(engine, shard, command, key)
     return {flat[at].decode(errors="replace"): flat[at + 1] for at in range(0, len(flat), 2)}
 
 
-async def scan_flat(engine: AsyncEngine, shard: int, command: str, key: str) -> list[bytes]:
+async def scan_as_list(engine: AsyncEngine, shard: int, command: str, key: str) -> list[bytes]:
     """Returns all pages as one list, in which a member may occur twice."""
     found: list[bytes] = []
     cursor = b"0"

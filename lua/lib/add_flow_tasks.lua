@@ -11,18 +11,8 @@ Shared by flows/stage_page and flows/add_tasks, whose headers refer to this for 
 A child with one plain edge has no pending parents. A parent that is one of these steps has up to eight edges in its
 spec (option e), and more than that here, with the flag m.
 ]]
+--- @include lib/routes
 --- @include lib/sizes
-
-local function register_route(spec)
-  local queue, name = string.match(spec, '^([^ ]+) ([^ ]+)')
-  local requirement = string.match(spec, ' r=([^ ]+)')
-  if not requirement then return end
-  local route = name .. '@' .. requirement
-  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
-end
-
 -- Reads steps from ARGV[at]; returns them and the position after them.
 local function read_steps(at)
   local steps, amount = {}, tonumber(ARGV[at])
@@ -57,7 +47,8 @@ local function write_steps(steps)
   if #due > 0 then redis.call('ZADD', KEYS[1] .. 'due', unpack(due)) end
   for _, step in ipairs(steps) do
     local queue, name = string.match(step.spec, '^([^ ]+) ([^ ]+)')
-    register_route(step.spec)
+    local requirement = string.match(step.spec, ' r=([^ ]+)')
+    if requirement then register_route(queue, name .. '@' .. requirement) end
     queues[queue] = true
     change_counter(queue, 'waiting', 1)
     add_event(step.id, 'waiting', { version = 1, fence = '0', queue = queue, name = name })

@@ -156,20 +156,13 @@ local function make_conditions()
 
   local evaluate
 
-  local function holds_all(tree, result, depth)
-    local all = true
+  -- Returns how many operands hold. All are evaluated, so that an error in any of them counts.
+  local function count_true(tree, result, depth)
+    local amount = 0
     for at = 2, #tree do
-      if not counts_as_true(evaluate(tree[at], result, depth)) then all = false end
+      if counts_as_true(evaluate(tree[at], result, depth)) then amount = amount + 1 end
     end
-    return all
-  end
-
-  local function holds_any(tree, result, depth)
-    local any = false
-    for at = 2, #tree do
-      if counts_as_true(evaluate(tree[at], result, depth)) then any = true end
-    end
-    return any
+    return amount
   end
 
   local ONE = {
@@ -191,8 +184,8 @@ local function make_conditions()
     if type(tree) ~= 'table' then return tree end
     if depth >= CONDITION_DEPTH_MAX then error('the condition is too deep', 0) end
     local op = tree[1]
-    if op == 'and' then return holds_all(tree, result, depth + 1) end
-    if op == 'or' then return holds_any(tree, result, depth + 1) end
+    if op == 'and' then return count_true(tree, result, depth + 1) == #tree - 1 end
+    if op == 'or' then return count_true(tree, result, depth + 1) > 0 end
     if op == 'get' then return follow_path(tree, result) end
     if op == 'has' then return follow_path(tree, result) ~= nil end
     if op == 'lit' and #tree == 2 then return tree[2] end

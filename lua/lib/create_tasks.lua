@@ -9,6 +9,7 @@ but answers "-", until the caller has asked the other shards and passes reject-n
 ]]
 --- @include lib/event
 --- @include lib/ready_lists
+--- @include lib/routes
 --- @include lib/sizes
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_state
 local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
@@ -237,13 +238,6 @@ local function set_timers(group)
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
   if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1, true) end
-end
-
--- A new requirement: all workers of the queue check whether they can serve it.
-local function register_route(queue, route)
-  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
 end
 
 local function queue_group(group)

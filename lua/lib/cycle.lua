@@ -63,7 +63,8 @@ local function find_path(from, targets, extra, on_remote)
         next_distance[#next_distance + 1] = child
       end
       if distance[at] == from or text and string.find(text, '^[wp]') then each_child(distance[at], text, visit, 0, room) end
-      if room <= 0 and not found then return on_remote(nil, { from }) end
+      if found then break end
+      if room <= 0 then return on_remote(nil, { from }) end
       for _, child in ipairs(extra and extra[distance[at]] or {}) do visit(child) end
     end
     if found then break end

@@ -3,7 +3,7 @@ lib/ended: tells those who wait that a task has ended, and lists the 10,000 late
 ]]
 local MAILBOX_TTL_MS = '60000'
 
--- mailboxes: their names, separated by commas. text: the record.
+-- mailboxes: their names, separated by commas. text: the record of a task, or JSON about a flow.
 local function notify_mailboxes(id, mailboxes, text)
   for mailbox in string.gmatch(mailboxes, '[^,]+') do
     local key = KEYS[1] .. 'mailbox:' .. mailbox

@@ -277,10 +277,6 @@ local function get_limits()
     }
   end
 
-  local function ready_ms_of(entry)
-    return tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or 0
-  end
-
   local function older(entry, other)
     local moment, others = ready_ms_of(entry), ready_ms_of(other)
     return moment < others or moment == others and entry < other
@@ -402,8 +398,7 @@ local function get_limits()
   function limits.release(task, keep_paid)
     local held = limits.has_flag(task, 'h')
     if not keep_paid and limits.has_flag(task, 'w') then redis.pcall('HDEL', key('budget:', task.id), 'paid') end
-    local flags = string.gsub(task.flags, keep_paid and 'h' or '[hg]', '')
-    task.flags = flags == '' and '-' or flags
+    remove_flag(task, keep_paid and 'h' or '[hg]')
     if not held then return end
     if not limits.is_shard_0 then send_to_shard(0, 'release', task.id, string.format('%.0f', now_us)) end
     redis.call('ZREM', KEYS[1] .. 'due', 'h' .. task.id)

@@ -218,20 +218,13 @@ local function make_flows()
     end
   end
 
-  local function completion_message(flow, facts, state)
-    return flow .. '\n' .. cjson.encode({ id = flow, name = facts[4] or '', state = state })
-  end
-
   local function write_end(flow, facts, state)
     local key = KEYS[1] .. 'flow:' .. flow
     redis.call('HSET', key, 'state', state, 'ended', now)
     store_plan_outcome(redis.call('HGET', key, 'plan'), flow, string.sub(state, 1, 1))
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(facts[6] or 0) or 0), flow)
-    for mailbox in string.gmatch(facts[5] or '', '[^,]+') do
-      redis.pcall('RPUSH', KEYS[1] .. 'mailbox:' .. mailbox, completion_message(flow, facts, state))
-      redis.call('PEXPIRE', KEYS[1] .. 'mailbox:' .. mailbox, MAILBOX_TTL_MS)
-    end
+    notify_mailboxes(flow, facts[5] or '', cjson.encode({ id = flow, name = facts[4] or '', state = state }))
     add_event(flow, 'flow-ended', { version = 1, fence = '0', queue = '-', name = facts[4] or '-' }, state)
   end
 

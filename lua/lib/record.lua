@@ -75,7 +75,7 @@ local function add_flag(task, letter)
   end
 end
 
--- Returns whether it had the flag.
+-- letter: one, or several in brackets. Returns whether it had the flag.
 local function remove_flag(task, letter)
   local rest, amount = string.gsub(task.flags, letter, '')
   task.flags = rest == '' and '-' or rest

@@ -138,8 +138,7 @@ local function make_retry(flow, flows)
   local function propagate_again(task)
     if not string.find(task.flags, 'y', 1, true) then return end
     local ended = string.find('sfc', task.state, 1, true)
-    local flags = string.gsub(task.flags, ended and 'y' or '[zy]', '')
-    task.flags = flags == '' and '-' or flags
+    remove_flag(task, ended and 'y' or '[zy]')
     persist_task(task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     task.waits_again = task.state == 'w'

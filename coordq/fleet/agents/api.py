@@ -15,7 +15,7 @@ from coordq.base.wording import pluralize
 from coordq.engine import agent_keys, keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.scan import scan_flat
+from coordq.engine.scan import scan_as_list
 from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
 from coordq.fleet.agents import calls, selection
 from coordq.fleet.agents.calls import StandIn, UpdateResult
@@ -318,7 +318,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         infos = await self._engine.run(agent_stats.get_worker_infos())
         reports = await self._engine.run(get_leader_reports("rates"))
         key = agent_keys.agent_totals(keys.root(self._namespace, 0))
-        stored = await scan_flat(self._engine, 0, "HSCAN", key)
+        stored = await scan_as_list(self._engine, 0, "HSCAN", key)
         holders = await external_holders(self._engine)
         return agent_stats.summarize(infos, reports.get("rates"), read_totals(stored), holders)
 

@@ -13,7 +13,7 @@ from coordq.base.number_validation import whole
 from coordq.base.wording import pluralize
 from coordq.engine import agent_keys, keys
 from coordq.engine._sync.api_base import APIBase
-from coordq.engine._sync.scan import scan_flat
+from coordq.engine._sync.scan import scan_as_list
 from coordq.engine.sync_engine import Engine
 from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
 from coordq.fleet.agents import calls
@@ -316,7 +316,7 @@ class AgentsAPI(APIBase):
         infos = self._engine.run(agent_stats.get_worker_infos())
         reports = self._engine.run(get_leader_reports("rates"))
         key = agent_keys.agent_totals(keys.root(self._namespace, 0))
-        stored = scan_flat(self._engine, 0, "HSCAN", key)
+        stored = scan_as_list(self._engine, 0, "HSCAN", key)
         holders = external_holders(self._engine)
         return agent_stats.summarize(infos, reports.get("rates"), read_totals(stored), holders)
 

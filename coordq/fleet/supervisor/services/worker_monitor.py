@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 from coordq.base import clock, metrics
 from coordq.engine import keys, schema
 from coordq.engine.call import chunks
-from coordq.engine.scan import scan_flat
+from coordq.engine.scan import scan_as_list
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events, set_leader_report
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
@@ -130,7 +130,7 @@ class WorkerMonitor(LeaderService):
     async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
         """Read the member list; returns the detector's state that is stored in it."""
         key = keys.member_list(keys.root(term.engine.namespace, 0))
-        stored = read_members(await scan_flat(term.engine, 0, "HSCAN", key))
+        stored = read_members(await scan_as_list(term.engine, 0, "HSCAN", key))
         detector.load_members(stored.members, stored.names)
         return stored.detector_state.decode(errors="replace")
 
