@@ -3,12 +3,12 @@ lib/ended: tells those who wait that a task has ended, and lists the 10,000 late
 ]]
 local MAILBOX_TTL_MS = '60000'
 
--- mailboxes: their names, separated by commas. text: the record of a task, or JSON about a flow.
-local function notify_mailboxes(id, mailboxes, text)
+-- mailboxes: their names, separated by commas. A message is an id, "\n", and a task's record or JSON about a flow.
+local function notify_mailboxes(mailboxes, messages)
   for mailbox in string.gmatch(mailboxes, '[^,]+') do
     local key = KEYS[1] .. 'mailbox:' .. mailbox
     -- an outcome must not depend on what somebody has stored at a mailbox's key
-    redis.pcall('RPUSH', key, id .. '\n' .. text)
+    redis.pcall('RPUSH', key, unpack(messages))
     redis.call('PEXPIRE', key, MAILBOX_TTL_MS)
   end
 end

@@ -134,7 +134,7 @@ local function end_task(task, state, outcome, detail)
   end
   if task.mailbox ~= '-' then
     -- a message has the whole error, which a requeue may replace before it is read; a large result stays in o:<id>
-    notify_mailboxes(task.id, task.mailbox, state == 's' and text or format_record(task, outcome))
+    notify_mailboxes(task.mailbox, { task.id .. '\n' .. (state == 's' and text or format_record(task, outcome)) })
   end
   if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'

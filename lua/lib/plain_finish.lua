@@ -27,6 +27,7 @@ local function finish_plain()
       local ttl_s = options ~= '' and string.match(options, ' t=([^ ]*)')
       if ttl_s and (#ttl_s > 10 or not string.find(ttl_s, '^%d+$')) then return nil end
       task = { head = head, queue = queue, name = name, mailbox = mailbox, version = '3', fence = '', amount = 0,
+        messages = mailbox ~= '-' and {},
         ttl_ms = ttl_s and string.format('%d', 1000 * math.max(5, tonumber(ttl_s))) or '600000',
         new_head = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. mailbox .. ' -\n' .. spec .. '\n{' }
     end
@@ -39,9 +40,10 @@ local function finish_plain()
     task.fence = sub(member, 24)
     local text = 's3 ' .. task.fence .. task.new_head .. sub(texts[i], #member - 19 + #task.head) .. '\n' .. ARGV[4 * i + 6]
     redis.call('SET', keys[i], text, 'PX', task.ttl_ms)
-    if task.mailbox ~= '-' then notify_mailboxes(ids[i], task.mailbox, text) end
+    if task.messages then task.messages[#task.messages + 1] = ids[i] .. '\n' .. text end
     add_event(ids[i], 'succeeded', task, '')
     if task ~= tasks[i + 1] then
+      if task.messages then notify_mailboxes(task.mailbox, task.messages) end
       change_counter(task.queue, 'running', -task.amount)
       change_counter(task.queue, 'succeeded', task.amount)
     end

@@ -224,7 +224,7 @@ local function make_flows()
     store_plan_outcome(redis.call('HGET', key, 'plan'), flow, string.sub(state, 1, 1))
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(facts[6] or 0) or 0), flow)
-    notify_mailboxes(flow, facts[5] or '', cjson.encode({ id = flow, name = facts[4] or '', state = state }))
+    notify_mailboxes(facts[5] or '', { flow .. '\n' .. cjson.encode({ id = flow, name = facts[4] or '', state = state }) })
     add_event(flow, 'flow-ended', { version = 1, fence = '0', queue = '-', name = facts[4] or '-' }, state)
   end
 

@@ -10,7 +10,7 @@ import pytest
 import coordq
 from coordq.errors import InvalidFlow
 from coordq.work.flows import calls
-from coordq.work.flows.model import AFTER_MAX
+from coordq.work.flows.model import AFTER_MAX, PlannedStep
 from coordq.work.flows.status.calls import get_graph_page
 from tests.work.flows.flow_client import FlowClient, after, plan, step
 from tests.work.flows.test_staging import add_calls, run_all, run_ready

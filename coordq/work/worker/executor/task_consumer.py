@@ -350,10 +350,7 @@ class TaskConsumer:
         is_requested = probes or (self._claim_requested and not is_full)
         extra = self._slots.reserve(self._context.chunk) if is_requested else 0
         is_sharded = self._context.engine.shards > 1
-        # A claim would probably find nothing. If it would, a wake-up follows; but none does for a
-        # task that became due while no slot was free.
-        is_waiting = self._blocked and self._slots.free > 0
-        is_idle = is_waiting and len(batch) == 1 and _cost_of(batch[0]) == 1
+        is_idle = self._expects_no_tasks(batch)
         skips = is_idle or is_full or (is_sharded and batch and self._end_turn())
         want = self._claims_wanted((0 if skips else len(batch)) + extra + min(0, self._slots.free))
         self._claim_requested = self._claim_requested and not is_requested
@@ -375,6 +372,14 @@ class TaskConsumer:
                 answer.set_result(claims)
         if (is_sharded or is_full) and not want and not is_idle:
             await self._wake_claim_loop(connection)
+
+    def _expects_no_tasks(self, batch: list[tuple[ActiveClaim, TaskOutcome]]) -> bool:
+        """Whether a claim would probably find nothing, and a wake-up follows if it would.
+
+        No wake-up is sent for a task that became due while no slot was free.
+        """
+        is_waiting = self._blocked and self._slots.free > 0
+        return is_waiting and len(batch) == 1 and _cost_of(batch[0]) == 1
 
     async def _follow_up(
         self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult
