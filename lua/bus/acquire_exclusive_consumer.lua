@@ -32,8 +32,7 @@ end
 -- Whether an entry that the group holds, and that is due at a moment, is not with this consumer.
 local function is_elsewhere(stream, id, due)
   if due <= now then return true end
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   return pending_entry and pending_entry[2] ~= consumer
 end
 

@@ -17,8 +17,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 local consumer, held, at = ARGV[1], 0, 3
 
 local function extend(group, stream, id, moment)
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   if not pending_entry or pending_entry[2] ~= consumer then return 0 end
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment, stream .. ' ' .. id)
   return 1

@@ -14,8 +14,8 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 local consumer, started = ARGV[1], {}
 
 local function start(group, stream, id, attempt)
-  local settings, pending = get_group_settings(group), redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = settings and not pending.err and pending[1]
+  local settings = get_group_settings(group)
+  local pending_entry = settings and redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   if not pending_entry or pending_entry[2] ~= consumer or pending_entry[4] > attempt then return 0 end
   redis.call('XCLAIM', stream_key(stream), group, consumer, 0, id, 'RETRYCOUNT', attempt, 'JUSTID')
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', string.format('%.0f', now + settings.visibility),

@@ -34,8 +34,7 @@ local function redeliver(group, settings, member)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
   local key = stream_key(stream)
   budget = budget - 6
-  local pending = redis.pcall('XPENDING', key, group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', key, group, id, id, 1)[1]
   if not pending_entry then
     redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
     return
@@ -107,8 +106,7 @@ end
 -- it has both: the verdict on the earlier delivery must not affect the later one.
 local function return_message(verdict, group, stream, how, id, attempt)
   local delay, reason = string.match(how, '^(%d+) (.*)$')
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   local settings = get_group_settings(group)
   if not pending_entry or pending_entry[2] ~= consumer or not settings then return end
   if pending_entry[4] ~= attempt and not (verdict == 'r' and pending_entry[4] == attempt - 1) then return end

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 P = ParamSpec("P")
 PROPOSAL_MAX: Final = 256 * 1024
-WAITED_MAX: Final = 10_000
 """Bytes of JSON."""
+WAITED_MAX: Final = 10_000
 Work = Coroutine[Any, Any, Any]
 _WAIT_KINDS: Final = {
     "wait_for": "tasks",

@@ -87,7 +87,7 @@ class ClaimFilter:
         return [route for route in routes if route.partition("@")[0] not in names]
 
     def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
-        """The keys to block on while nothing is ready. A wide child has none: it reads events."""
+        """The keys to block on while nothing is ready. With `is_large` there are none."""
         return [
             keys.marker(root, queue, route)
             for queue in (() if self.is_large else self.weights)
