@@ -142,10 +142,11 @@ end
 
 -- A scan of all channels that begins after a group was removed finds all of its messages.
 local function mark_walked(removed_groups)
-  for i = 1, #removed_groups, 2 do
-    local why = string.match(removed_groups[i + 1], '^(%S+)$')
-    if why then redis.call('HSET', KEYS[1] .. 'bus:removed-groups', removed_groups[i], why .. ' walked') end
+  for i = 2, #removed_groups, 2 do removed_groups[i] = string.match(removed_groups[i], '^%S*') .. ' walked' end
+  for i = 1, #removed_groups, 2000 do
+    redis.call('HSET', KEYS[1] .. 'bus:removed-groups', unpack(removed_groups, i, math.min(i + 1999, #removed_groups)))
   end
+  budget = budget - #removed_groups / 2
 end
 
 local function finish_removals(removed_groups)

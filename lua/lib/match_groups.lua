@@ -35,12 +35,13 @@ local function update_channel_groups(channel, version)
     if #added > 0 then redis.call('HSET', key, unpack(added)) end
     if is_partial then return nil end
     budget = budget - math.min(300, math.floor(matches / 3))
+    local removed = {}
     for group, status in pairs(groups) do
       if status == '+' and not matching[group] then
-        redis.call('HSET', key, group, '-')
-        groups[group] = '-'
+        groups[group], removed[#removed + 1], removed[#removed + 2] = '-', group, '-'
       end
     end
+    for i = 1, #removed, 2000 do redis.call('HSET', key, unpack(removed, i, math.min(i + 1999, #removed))) end
   end
   if next(groups) then
     channel.max, channel.bytes = capacity_of(channel.name)

@@ -130,9 +130,9 @@ async def topics(w: World) -> None:
     bus, some = w.client.bus, w.batch[: len(w.batch) // 20]
     await bus.publish_many([(f"orders.{w.name}-{at}", at) for at in some])
     await bus.publish_many([(f"unread.{w.name}-{at}", at) for at in w.batch])
+    await bus.add_group(new_group(w.name, *(f"*.{w.name}-{at}" for at in range(64))))
     sent = await bus.publish(f"orders.{w.name}-0", 0)
     await bus.delivery(sent.id)
-    await bus.add_group(new_group(w.name, *(f"*.{w.name}-{at}" for at in range(64))))
     await bus.delete_group(w.name)
     await bus.groups()
     await bus.channels(limit=1000)

@@ -170,12 +170,12 @@ def test_large_messages_are_read_one_at_a_time(bus: BusShard) -> None:
 
 
 def test_cleanup_continues_within_the_groups_of_a_channel(bus: BusShard) -> None:
-    """It reaches the end, and each removed group is reported once."""
-    for number in range(300):
+    """It reaches the end, and reports each removed group once. It marks them with few commands."""
+    for number in range(600):
         bus.new_group(f"g{number}", "t.*")
     for topic in ("t.a", "t.b"):
         bus.publish(topic, 1)
-    for number in range(100):
+    for number in range(450):
         bus.run(unsubscribe(0, f"g{number}"))
 
     costs = [measure(bus.engine, cleanup(0))]
@@ -185,7 +185,7 @@ def test_cleanup_continues_within_the_groups_of_a_channel(bus: BusShard) -> None
     removed = [group for cost in costs for group in cost.result.removed_groups]
     assert max(cost.commands for cost in costs) < COMMANDS_MAX
     assert sorted((one.group, one.messages) for one in removed) == sorted(
-        (f"g{number}", 2) for number in range(100)
+        (f"g{number}", 2) for number in range(450)
     )
 
 
