@@ -138,6 +138,6 @@ def test_only_one_of_many_conflicting_tasks_is_left(shard: ShardClient, redis_ur
 def claim_only(shard: ShardClient, number: int) -> Report:
     """Claim tasks, and keep them."""
     taken: list[str] = []
-    while claims := shard.claim(7, claimant=f"w{number}/1:a").claims:
-        taken += [each.id for each in claims]
+    while (claimed := shard.claim(7, claimant=f"w{number}/1:a")).claims or claimed.more:
+        taken += [each.id for each in claimed.claims]
     return {"ids": taken}
