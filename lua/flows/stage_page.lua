@@ -64,6 +64,7 @@ if not state then
     redis.call('ZADD', KEYS[1] .. 'flows', now, flow)
     redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
   else
+    redis.call('HSET', key, 'into', into)
     redis.call('SADD', KEYS[1] .. 'flows:staged', flow)
   end
   redis.call('ZADD', KEYS[1] .. 'flows:ended', now + UNLAUNCHED_MS, flow)

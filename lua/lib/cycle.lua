@@ -35,6 +35,21 @@ local function load_texts(ids)
   return texts
 end
 
+-- Whether each of the first `links` tasks of a path still waits for the next. A wait may have ended since an earlier page
+-- of the search, and an edge may be left from before a requeue.
+local function is_current(path, links)
+  local texts = load_texts(path)
+  work_left = work_left - #path / CYCLE_EDGES_PER_WORK
+  for at = 1, links do
+    local state, parent = string.sub(texts[at] or '', 1, 1), texts[at + 1] and parse_record(texts[at + 1])
+    local wait = state == 'p' and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. path[at], 'wait')
+    if state ~= 'w' and not (wait and string.find(wait, path[at + 1], 1, true)) then return false end
+    local was_told = state == 'w' and parent and string.find(parent.flags, 'z', 1, true) and not string.find(parent.flags, 'y', 1, true)
+    if was_told and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', path[at + 1]) == 0 then return false end
+  end
+  return true
+end
+
 -- Returns the ids on a path from one of `targets` (a set) to `from`, each waiting for the next, with both ends; nil
 -- when none of them waits for `from`. Gives up, with nil, after CYCLE_TASKS_MAX tasks: the supervisor's detector of
 -- stuck flows will report such a cycle. extra: id -> ids of children by edges that are not written yet, if any.
@@ -57,7 +72,8 @@ local function find_path(from, targets, extra, on_remote)
       local function visit(child, is_remote)
         room, work_left = room - 1, work_left - 1 / CYCLE_EDGES_PER_WORK
         if is_remote then return on_remote and on_remote(child, extend({}, distance[at])) end
-        if targets[child] and not found then found = { child, distance[at] } end
+        local path = targets[child] and not found and extend({ child }, distance[at])
+        if path and (not on_remote or is_current(path, #path - 1)) then found = path end
         if came_from[child] then return end
         came_from[child] = distance[at]
         next_distance[#next_distance + 1] = child
@@ -70,7 +86,7 @@ local function find_path(from, targets, extra, on_remote)
     if found then break end
     distance = next_distance
   end
-  return found and extend({ found[1] }, found[2])
+  return found
 end
 
 -- behind, search: see probe_sender of lib/remote_waits.
@@ -101,7 +117,8 @@ local function continue_long_search(name, is_waiting, probe_sender)
     local read = text and string.find(text, '^[wp]') and each_child(id, text, function(child, is_remote)
       work_left = work_left - 1 / CYCLE_EDGES_PER_WORK
       if is_remote then return probe_sender(behind, search)(child, path_from(id)) end
-      if child == origin then path = path or path_from(id) end
+      local ids = child == origin and not path and path_from(id)
+      if ids and is_current({ origin, unpack(ids) }, math.min(#ids, PATH_MAX - 1)) then path = ids end
       if redis.call('HSETNX', key, child, id) == 1 then redis.call('RPUSH', key .. ':next', child) end
     end, skipped, room)
     skipped, work_left = read == room and skipped + read or 0, work_left - 2 / CYCLE_EDGES_PER_WORK

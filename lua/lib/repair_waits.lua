@@ -109,6 +109,17 @@ local function repair_waiting(task)
   end
 end
 
+-- Whether steps are staged for a flow, or may have been when the audit read the edges: those into them were not in place.
+local function has_staged_steps(flow)
+  local AUDIT_MS, STAGED_MAX = 3600000, 100
+  if now - (tonumber(redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'merged') or 0) or 0) < AUDIT_MS then return true end
+  local all_staged = redis.pcall('SRANDMEMBER', KEYS[1] .. 'flows:staged', STAGED_MAX)
+  for _, staged in ipairs(all_staged) do
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. staged, 'into') == flow then return true end
+  end
+  return #all_staged == STAGED_MAX
+end
+
 -- subject: "<id> <edges into it> <parent>,...", as a search through all edges has found them.
 local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
@@ -117,7 +128,7 @@ local function repair_orphan(subject)
   if (option(task, 'E') or 'x') ~= 'x' then return end -- a callback waits for its flow
   local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
   -- a retry propagates the ends of succeeded tasks again, page by page
-  if facts[1] == 'retrying' or facts[2] then return end
+  if facts[1] == 'retrying' or facts[2] or option(task, 'f') and has_staged_steps(option(task, 'f')) then return end
   if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end
   for parent in string.gmatch(parents, '[^,]+') do
     if will_propagate(parent) then return end
