@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
+from coordq.engine.call import Call
 from coordq.fleet.agents import calls
 from coordq.fleet.agents.model import AgentProfile
 from coordq.fleet.breakers.calls import get_breakers
@@ -49,6 +51,22 @@ def test_agents_of_dead_workers_leave_in_pages(fleet: ShardClient) -> None:
     assert (expired.result, expired.commands < 900) == ((300, 0), True)
     assert delta.complete
     assert set(delta.offline_since) == {f"agent-{worker}" for worker in WORKERS[:300]}
+
+
+def test_agents_that_move_to_a_worker_between_two_pages_stay_online(shard: ShardClient) -> None:
+    """The cursor still names them as silent agents outside workers."""
+    names, call = WORKERS[:100], calls.expire_agents(1)
+    for name in names:
+        shard.execute("HSET", shard.key("external-agents"), name, "1 60000 ")
+    cursor, (left,), _ = shard.run(Call(call.script, 0, call.args, list))
+    shard.heartbeat(worker="w", info=b"{}")
+    shard.run(calls.set_hosted_agents("w", dict.fromkeys(names, AgentProfile())))
+
+    rest = shard.run(replace(call, args=(*call.args[:-1], cursor)))
+
+    assert 0 < left < len(names)
+    assert rest == (0, 0)
+    assert not shard.run(calls.get_agents()).offline_since
 
 
 def test_a_worker_with_many_agents_registers_them_in_pages(shard: ShardClient) -> None:
