@@ -131,7 +131,7 @@ LUA_KEYS = {
     "expired-lease-seen": (
         "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
     ),
-    "staged-edges:<staged_id>:<id>": "Edges to steps that are still being added: LIST, expires.",
+    "staged-edges:<staged_id>:<id>": "Edges to steps that are still being added: LIST.",
     "cycle-search:<id><origin_id>": "The tasks that a long search for a cycle has reached: HASH.",
     "cycle-search:<id><origin_id>:next": "Those whose children it has not looked at yet: LIST.",
     "flow:<flow_id>:graph": "A flow's steps and edges: LIST of JSON, or `@<staged_id><page>`.",

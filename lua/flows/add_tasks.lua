@@ -89,8 +89,9 @@ end
 
 -- Returns the staged lists of edges from existing tasks, {parent, key, amount}; nil if one is not complete. Edges that
 -- have to be looked at one by one are added to `edges` instead: those that may close a cycle, or come from outside.
+-- The field copied has the keys of those.
 local function read_staged_lists(at, edges, may_close_cycle)
-  local lists = {}
+  local lists = { copied = {} }
   for i = 1, staged ~= '' and tonumber(ARGV[at]) or 0 do
     local id, amount = ARGV[at + 2 * i - 1], tonumber(ARGV[at + 2 * i])
     local key, parent = staged_edges_key(staged, id), load_once(id)
@@ -98,6 +99,7 @@ local function read_staged_lists(at, edges, may_close_cycle)
     if parent and option(parent, 'f') == flow and not may_close_cycle then
       lists[#lists + 1] = { parent = id, key = key, amount = amount }
     else
+      lists.copied[#lists.copied + 1] = key
       for _, text in ipairs(redis.call('LRANGE', key, 0, -1)) do
         local child = string.sub(text, 1, 22)
         edges[#edges + 1] = { parent = id, child = child, kind = string.sub(text, 23, 24), n = string.sub(text, 25) }
@@ -220,7 +222,6 @@ local function add_edges(parent, texts, at_once)
   local over, is_step = task and string.find(ENDED, task.state, 1, true), task and option(task, 'f')
   if texts.key then
     before = move_list(texts.key, key)
-    redis.call('PERSIST', key)
   elseif not over or is_step then
     for first = 1, #texts, 2000 do
       before = redis.call('RPUSH', key, unpack(texts, first, math.min(first + 1999, #texts))) - #texts
@@ -255,6 +256,7 @@ local function write_edges(edges, lists)
   end
   for _, parent in ipairs(order) do add_edges(parent, by_parent[parent], at_once) end
   for _, list in ipairs(lists) do add_edges(list.parent, list, at_once) end
+  for _, key in ipairs(lists.copied) do redis.call('UNLINK', key) end
   return at_once
 end
 

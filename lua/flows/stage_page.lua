@@ -55,7 +55,7 @@ for _, list in ipairs(read_edge_lists(at)) do
   if into ~= '' then complete_edges(list) end
   local waiting_key = string.sub(list.parent, -1) == '?' and staged_edges_key(flow, string.sub(list.parent, 1, -2))
   write_edge_list(list, waiting_key or KEYS[1] .. 'children:' .. list.parent)
-  if waiting_key then redis.call('PEXPIRE', waiting_key, UNLAUNCHED_MS) end
+  if waiting_key then redis.call('HSET', key, 'e:' .. string.sub(list.parent, 1, -2), 1) end -- for whoever deletes it
 end
 redis.call('RPUSH', key .. ':graph', ARGV[5])
 if not state then

@@ -27,6 +27,7 @@ local function delete_flow_page(flow, limit)
   end
   for _, field in ipairs(redis.call('HKEYS', key)) do
     if string.find(field, '^g:') then redis.call('UNLINK', KEYS[1] .. 'flow:' .. string.sub(field, 3) .. ':graph') end
+    if string.find(field, '^e:') then redis.call('UNLINK', KEYS[1] .. 'staged-edges:' .. flow .. string.sub(field, 2)) end
   end
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. flow)
   redis.call('ZREM', KEYS[1] .. 'flows', flow)

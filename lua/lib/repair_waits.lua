@@ -24,7 +24,7 @@ local function will_propagate(id)
     local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
     return state == 'building' or state == 'staged'
   end
-  if not string.find('sfc', task.state, 1, true) then return true end
+  if not string.find('sfc', task.state, 1, true) or string.find(task.flags, 'y', 1, true) then return true end
   local other = task.state == 'f' and option(task, 'k')
   other = other and load_record(other)
   return other and not string.find('sfc', other.state, 1, true) or false
@@ -48,7 +48,7 @@ local function repair_wait_for_tasks(task, wait)
       end
     elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
       open = open + 1
-    elseif redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
+    elseif other and string.find(other.flags, 'y', 1, true) or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
       propagating = propagating + 1
     end
   end

@@ -49,14 +49,16 @@ local function make_retry(flow, flows)
   -- used up: the field edges_at of the flow says where to go on.
   local function remove_notified_edges(task)
     if not string.find(task.flags, 'z', 1, true) or not string.find(task.flags, 'm', 1, true) then return true end
-    if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 1 then return true end
+    local progress = redis.call('HGET', KEYS[1] .. 'edge-progress', task.id)
+    local told = progress and tonumber(string.match(progress, '^(%d+) l')) -- later edges wait for its next end
+    if progress and not told then return true end
     local EDGES_PER_WORK, children_key = 4, KEYS[1] .. 'children:' .. task.id
     local first = tonumber(string.match(redis.call('HGET', key, 'edges_at') or '', '^' .. task.id .. ' (%d+)$') or 0)
     local edges = redis.call('LRANGE', children_key, first, first + EDGES_PER_WORK * math.max(1, math.ceil(work_left)))
     local was_awaited = false
     for i, edge in ipairs(edges) do
       local child = string.sub(edge, 24, 24) ~= 'w' and load_record(string.sub(edge, 1, 22))
-      local is_kept = child and option(child, 'f') == flow
+      local is_kept = child and (option(child, 'f') == flow or told and first + i > told)
         or not child and get_waits().is_waiting_for(string.sub(edge, 1, 22), task.id)
       if not is_kept then redis.call('LSET', children_key, first + i - 1, get_waits().NO_EDGE) end
       was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
