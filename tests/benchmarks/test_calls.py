@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.calls.benchmark import measure, replace_data, uncalled_scripts
 from benchmarks.calls.meter import CallCost, CallMeter
-from benchmarks.calls.world import SCENARIOS, Sizes, World
+from benchmarks.calls.scenarios import SCENARIOS, ScenarioRun, Sizes
 from benchmarks.redis_server import BenchmarkServer
 from tests.forms import by_form
 
@@ -51,9 +51,9 @@ def runs() -> CountedRuns:
     with BenchmarkServer() as server, CallMeter(server, counting=True) as meter:
         digests = [meter.load(name, source) for name, source in PLANTED.items()]
 
-        async def planted(w: World) -> None:
+        async def planted(run: ScenarioRun) -> None:
             for sha in digests:
-                await w.client.engine.execute(0, "EVALSHA", sha, 0)
+                await run.client.engine.execute(0, "EVALSHA", sha, 0)
 
         chosen = {name: one for name, one in SCENARIOS.items() if name != LEFT_OUT}
         found = []

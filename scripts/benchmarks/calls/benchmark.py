@@ -25,7 +25,7 @@ from typing import Any, Final
 import coordq
 from benchmarks.calls import fleet_scenarios, work_scenarios  # noqa: F401 - they register scenarios
 from benchmarks.calls.meter import CallCost, CallMeter, longest_calls
-from benchmarks.calls.world import SCENARIOS, WITH_VALUES, Scenario, Sizes, World, fill
+from benchmarks.calls.scenarios import SCENARIOS, WITH_VALUES, Scenario, ScenarioRun, Sizes, fill
 from benchmarks.processes import end_on_signals
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure, as_goal_table, describe_machine, markdown_table
@@ -60,8 +60,10 @@ def replace_data(server: BenchmarkServer, sizes: Sizes) -> None:
 def _current_line(name: str, coroutine: Any) -> str:
     """The name of a scenario, and the line of it that is running."""
     frame = coroutine.cr_frame
-    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno) if frame else ""
-    return f"{name}: {re.sub(r'^.*?await |w[.]client[.]', '', line.strip())[:70]}"
+    lines = linecache.getlines(frame.f_code.co_filename) if frame else []
+    line = lines[frame.f_lineno - 1].strip() if lines else ""
+    line += lines[frame.f_lineno].strip() if line.endswith("(") else ""
+    return f"{name}: {re.sub(r'^.*?await |run[.]client[.]', '', line)[:70]}"
 
 
 def measure(
@@ -77,7 +79,7 @@ def measure(
     async def run(name: str) -> None:
         meter.operation = lambda: f"{name}: connect"
         async with coordq.connect_async(meter.url, redis_timeout=None) as client:
-            coroutine = scenarios[name](World(client, sizes, large))
+            coroutine = scenarios[name](ScenarioRun(client, sizes, large))
             meter.operation = partial(_current_line, name, coroutine)
             await asyncio.wait_for(coroutine, GIVE_UP_S)
 
@@ -103,8 +105,8 @@ def _copy_ms(meter: CallMeter) -> float:
     """How long a script takes to store one large value and return it."""
     sha = meter.load("copy", COPY)
 
-    async def copy(w: World) -> None:
-        await w.client.engine.execute(0, "EVALSHA", sha, 0, w.value())
+    async def copy(run: ScenarioRun) -> None:
+        await run.client.engine.execute(0, "EVALSHA", sha, 0, run.value())
 
     calls, _ = measure(meter, Sizes(), {"copy": copy}, rounds=9, large=True)
     return longest_calls(calls)["copy"].ms

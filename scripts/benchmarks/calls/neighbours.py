@@ -17,7 +17,7 @@ from typing import Final
 
 import coordq
 from benchmarks.calls.benchmark import SERVER_OPTIONS, parse_options, replace_data, silence_logs
-from benchmarks.calls.world import SCENARIOS, WITH_VALUES, Sizes, World
+from benchmarks.calls.scenarios import SCENARIOS, WITH_VALUES, ScenarioRun, Sizes
 from benchmarks.processes import ProcessGroup, end_on_signals
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import Figure, as_goal_table, describe_machine
@@ -44,7 +44,7 @@ def disturb(url: str, name: str, sizes: Sizes, seconds: float, *, large: bool) -
         end = clock.monotonic() + seconds
         async with coordq.connect_async(url) as client:
             while clock.monotonic() < end:
-                await SCENARIOS[name](World(client, sizes, large))
+                await SCENARIOS[name](ScenarioRun(client, sizes, large))
 
     asyncio.run(repeat())
 

@@ -1,4 +1,4 @@
-"""The large namespace, and what its scenarios share."""
+"""What the scenarios share: their registry, the state of a run, and the large namespace."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def fail(value: Any = None) -> None:
 
 
 @dataclass
-class World:
+class ScenarioRun:
     """One run of a scenario."""
 
     client: coordq.AsyncClient
@@ -82,7 +82,7 @@ class World:
     def items(self, task: str = "echo") -> list[Any]:
         return [(task, {"value": self.value()}) for _ in self.batch]
 
-    async def run(self, call: Call[T]) -> T:
+    async def call(self, call: Call[T]) -> T:
         return await self.client.engine.run(call)
 
     async def work(self, *agents: coordq.Agent, queue: str = "") -> None:
@@ -97,11 +97,11 @@ class World:
         while len(claims) < len(self.batch):
             amount, served = min(100, len(self.batch) - len(claims)), join_routes(["echo"])
             request = ClaimRequest(worker, coordq.new_id(), amount, self.name, served, lease_ms)
-            claims += (await self.run(claim(0, request))).claims
+            claims += (await self.call(claim(0, request))).claims
         return claims
 
 
-Scenario = Callable[[World], Awaitable[None]]
+Scenario = Callable[[ScenarioRun], Awaitable[None]]
 SCENARIOS: Final[dict[str, Scenario]] = {}
 WITH_VALUES: Final[set[str]] = set()
 
@@ -118,7 +118,7 @@ def with_values(function: Scenario) -> Scenario:
     return scenario(function)
 
 
-async def together(operations: Iterable[Awaitable[T]]) -> list[T]:
+async def run_concurrently(operations: Iterable[Awaitable[T]]) -> list[T]:
     """Runs operations at once, so that the client sends them in its largest batches."""
     return [one for some in chunks(list(operations), 2000) for one in await asyncio.gather(*some)]
 
@@ -129,14 +129,18 @@ async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
     await tasks.enqueue_many([("fail", {}) for _ in many], queue="failed")
     await client.limits.set("keyed", concurrency=1)
     await client.limits.pause("keyed")
-    await together(tasks.enqueue("echo", queue="limited", limits=[f"keyed:{at}"]) for at in many)
+    await run_concurrently(
+        tasks.enqueue("echo", queue="limited", limits=[f"keyed:{at}"]) for at in many
+    )
     for queue in ("failed", "limited"):
-        await World(client, sizes).work(queue=queue)
+        await ScenarioRun(client, sizes).work(queue=queue)
     for some in chunks(range(sizes.tasks // 2), 10_000):
         await tasks.enqueue_many([("other", {"at": at}) for at in some], queue="backlog")
         await tasks.enqueue_many([("other", {"at": at}) for at in some], delay=24 * HOUR_S)
-    await together(tasks.enqueue("other", queue=f"queue-{at}", tenant=f"t{at}") for at in many)
-    await together(tasks.enqueue("other", queue="tenants", tenant=f"t{at}") for at in many)
+    await run_concurrently(
+        tasks.enqueue("other", queue=f"queue-{at}", tenant=f"t{at}") for at in many
+    )
+    await run_concurrently(tasks.enqueue("other", queue="tenants", tenant=f"t{at}") for at in many)
     await tasks.enqueue_many([(f"name-{at}", {}) for at in many], queue="names", priority="low")
     for at in range(sizes.groups):
         shared = "orders.*" if at < sizes.readers else "refunds.*"
