@@ -49,7 +49,7 @@ class AsyncBatcher(Generic[T, R]):
                 item, future = pending.popleft()
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)
-                    cost += self._calls.redis_cost(item, batch[-1][0] if batch else None)
+                    cost += self._calls.redis_cost(item, batch[-1][0]) if batch else 1
                     batch.append((item, future))
             if batch:
                 await self._send(batch)

@@ -23,8 +23,8 @@ class BatchCalls(ABC, Generic[T, R]):
     def size(self, item: T) -> int:
         """Returns the size of an item in bytes."""
 
-    def redis_cost(self, item: T, previous: T | None) -> int:
-        """Returns how many of the simplest items this one counts as, after `previous`."""
+    def redis_cost(self, item: T, previous: T) -> int:
+        """Returns what an item costs Redis after `previous`, of the 500 that a call may cost."""
         return 1
 
     @abstractmethod

@@ -107,14 +107,6 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
     return options_of_item
 
 
-def redis_cost(request: TaskRequest, previous: TaskRequest) -> int:
-    """Returns what a request costs Redis after `previous`, of the 500 that a call may cost."""
-    template, spec = request.template, request.template.spec
-    if template is not previous.template:
-        return 12
-    return 4 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 2
-
-
 def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
     """Returns which requests share a call, as mode and positions.
 
@@ -139,7 +131,7 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
             sizes[key] = costs[key] = 0
             done.append((key[1], places))
         is_charged = places and key[1] != "reject"
-        costs[key] += redis_cost(request, requests[places[-1]]) if is_charged else 1
+        costs[key] += EnqueueCalls.redis_cost(request, requests[places[-1]]) if is_charged else 1
         places.append(at)
         sizes[key] += len(request.args) + len(request.template.spec_line)
     return done
@@ -157,9 +149,13 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
         """Returns the size of the arguments and options."""
         return len(request.args) + len(request.template.spec_line)
 
-    def redis_cost(self, request: TaskRequest, previous: TaskRequest | None) -> int:
+    @staticmethod
+    def redis_cost(request: TaskRequest, previous: TaskRequest) -> int:
         """Returns more for a task with timers, or with other options than the last."""
-        return redis_cost(request, previous) if previous else 1
+        template, spec = request.template, request.template.spec
+        if template is not previous.template:
+            return 12
+        return 4 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 2
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""
