@@ -29,12 +29,12 @@ def claim_tasks(client: Client, want: int) -> tuple[Claim, ...]:
 
 def run_all(client: Client, at_once: int = BATCH) -> list[Claim]:
     """Claims and finishes until nothing is left; returns the claims in order."""
-    held = claim_tasks(client, at_once)
+    got = client.engine.run(claim(0, claim_request(at_once)))
     done: list[Claim] = []
-    while held:
-        done += held
-        outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in held]
-        held = client.engine.run(finish(0, outcomes, claim_request(at_once))).claimed.claims
+    while got.claims or got.more or got.next_due_ms == 0:  # the edges of a flow fire in pages
+        done += got.claims
+        outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"1") for one in got.claims]
+        got = client.engine.run(finish(0, outcomes, claim_request(at_once))).claimed
     return done
 
 

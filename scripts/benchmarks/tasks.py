@@ -70,8 +70,10 @@ def enqueue_bulk(server: BenchmarkServer) -> Figures:
     """Enqueues 500 in a call, beside XADD in pipelines of 500; also memory and Redis's CPU time."""
     with connect(server.url) as client:
         enqueue(client, 100)
+        server.raw.command("SCRIPT", "FLUSH")  # Redis 7.4 counts Lua's garbage as used memory
         first = server.snapshot()
         enqueue(client, 10_000)
+        server.raw.command("SCRIPT", "FLUSH")
         second = server.snapshot()
         server.flush()
     with connect(server.url) as client:

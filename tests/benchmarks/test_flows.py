@@ -53,6 +53,8 @@ def test_direct_calls_run_all_tasks() -> None:
     with BenchmarkServer() as server, connect(server.url) as client:
         client.flows.run(flows.chain(30))
         assert [one.spec.name for one in direct_calls.run_all(client, 1)] == ["noop"] * 30
+        client.flows.run(flows.join(200))
+        assert len(direct_calls.run_all(client)) == 201
         fairness.enqueue(client, ["a", None, "b"], 10)
         assert len(direct_calls.run_all(client)) == 30
         assert direct_calls.script_us(server, lambda: fairness.enqueue(client, ["a"], 10)) > 0
