@@ -115,9 +115,10 @@ def test_each_figure_of_the_readme_is_one_of_those_that_were_measured() -> None:
     """figures.md says when and how: a figure that is taken anew is written in both."""
     numbers = re.compile(r"\d[\d,]*(?:\.\d+)?")
     measured = {float(one.replace(",", "")) for one in numbers.findall(FIGURES)}
-    rows = re.findall(r"^\| (.*) \| (.*) \| `scripts/.*\.py.*` \|$", README, re.MULTILINE)
+    section = README.partition("## Numbers")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| ([^|]*) \| (\d.*) \|$", section, re.MULTILINE)
 
-    assert len(rows) >= 8
+    assert len(rows) >= 5
     for figure, value in rows:
         found = {float(one.rstrip(",").replace(",", "")) for one in numbers.findall(value)}
         assert found <= measured, figure

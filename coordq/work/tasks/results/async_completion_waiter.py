@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
@@ -48,7 +48,7 @@ class AsyncCompletionWaiter(Generic[T]):
 
         Raises NotFound, WaitTimeout, RedisUnreachable.
         """
-        with self.expect(subject, listen=timeout is None or timeout > 0) as wait:
+        with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 known: T = ended
@@ -57,12 +57,15 @@ class AsyncCompletionWaiter(Generic[T]):
                 blocking_waits.check_may_wait(self._engine.namespace, self._kind.noun, subject)
             return await wait(timeout)
 
-    @contextmanager
-    def expect(self, subject: str, *, listen: bool = True) -> Iterator[_Wait[T]]:
+    def expect(self, subject: str) -> AbstractContextManager[_Wait[T]]:
         """Listens for an end that has not happened yet. Yields the function that waits for it.
 
-        listen: False if it will not wait. Raises RedisUnreachable when the client is closed.
+        Raises RedisUnreachable when the client is closed.
         """
+        return self._expect(subject, listen=True)
+
+    @contextmanager
+    def _expect(self, subject: str, *, listen: bool) -> Iterator[_Wait[T]]:
         if self._closed:
             raise _closed(self._kind.noun, subject)
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
