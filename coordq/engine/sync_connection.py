@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+# Connecting would import the first three later, when `features.loading` no longer holds up a fork.
+import email.parser  # noqa: F401
+import encodings.idna  # noqa: F401
+import importlib.readers  # noqa: F401
 import socket
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final

@@ -111,12 +111,12 @@ from coordq import connect
 from coordq.engine.redis_url import parse
 from coordq.work.worker.executor.context_clients import ContextClients
 
-clients = ContextClients(parse(sys.argv[1]), 1)
+clients = sys.argv[2] == "ctx.client" and ContextClients(parse(sys.argv[1]), 1)
 make = {"connect": lambda: connect(sys.argv[1]), "ctx.client": lambda: clients.get(False)}
 importing, forking = threading.Event(), threading.Event()
 
 def pause_import(event, args):
-    if event == "import" and args[0] == "redis.asyncio":
+    if event == "import" and args[0] == sys.argv[3]:
         importing.set()
         forking.wait()
 
@@ -135,10 +135,13 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("how", ["connect", "ctx.client"])
-def test_a_fork_beside_the_first_sync_client_does_not_hang(url: str, how: str) -> None:
+@pytest.mark.parametrize(
+    ("how", "module"),
+    [("connect", "redis.asyncio"), ("connect", "stringprep"), ("ctx.client", "redis.asyncio")],
+)
+def test_a_fork_beside_the_first_sync_client_does_not_hang(url: str, how: str, module: str) -> None:
     """A worker imports redis-py when a handler first needs it, and another one may fork then."""
-    command = [sys.executable, "-c", FORK_DURING_FIRST_CLIENT, url, how]
+    command = [sys.executable, "-c", FORK_DURING_FIRST_CLIENT, url, how, module]
 
     subprocess.run(command, timeout=120, check=True)
 
