@@ -2,14 +2,17 @@
 
 One namespace has a worker, and starts a task every 10 ms. The time from when a task is due until
 its result has arrived is measured alone, and while the other namespace runs each scenario of
-`bench-calls`. The exit code is 1 if a scenario adds over 25 ms to the 99th percentile. These are
-times by the clock, so the machine should be quiet.
+`bench-calls`; so is the time of a single request, which enqueues another task. The exit code is 1
+if a scenario adds over 25 ms to a 99th percentile. These are times by the clock, so the machine
+should be quiet.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ProcessPoolExecutor
+from functools import partial
 from multiprocessing import get_context
 from statistics import quantiles
 from time import sleep
@@ -49,22 +52,29 @@ def disturb(url: str, name: str, sizes: Sizes, seconds: float, *, large: bool) -
     asyncio.run(repeat())
 
 
-async def p99_ms(url: str, neighbour: Future[None]) -> float:
+async def p99_ms(url: str, neighbour: Future[None]) -> dict[str, float]:
     """Starts tasks at a steady rate until the neighbour is done, also while earlier ones wait."""
     async with coordq.connect_async(url, namespace="steady") as client:
+        calls: dict[str, Callable[[], Awaitable[object]]] = {
+            "round trip": partial(client.tasks.run, "echo"),
+            "enqueue": partial(client.tasks.enqueue, "echo", queue="unserved"),
+        }
 
-        async def round_trip(due: float) -> float:
-            await client.tasks.run("echo")
-            return (clock.monotonic() - due) * 1000
+        async def timed(kind: str, due: float) -> tuple[str, float]:
+            await calls[kind]()
+            return kind, (clock.monotonic() - due) * 1000
 
         await client.tasks.run("echo", wait_timeout=60)
-        trips, due = list[asyncio.Task[float]](), clock.monotonic()
-        while len(trips) < 2 or not neighbour.done():
-            trips.append(asyncio.create_task(round_trip(due)))
-            due += EVERY_S
-            await asyncio.sleep(due - clock.monotonic())
+        started, due = list[asyncio.Task[tuple[str, float]]](), clock.monotonic()
+        while len(started) < 4 or not neighbour.done():
+            for kind in calls:
+                started.append(asyncio.create_task(timed(kind, due)))
+                due += EVERY_S / 2
+                await asyncio.sleep(due - clock.monotonic())
         neighbour.result()
-        return quantiles(await asyncio.gather(*trips), n=100, method="inclusive")[-1]
+        times = await asyncio.gather(*started)
+    by_kind = {kind: [ms for name, ms in times if name == kind] for kind in calls}
+    return {kind: quantiles(ms, n=100, method="inclusive")[-1] for kind, ms in by_kind.items()}
 
 
 def main() -> int:
@@ -84,10 +94,11 @@ def main() -> int:
         processes.worker("steady", f"{server.url}?ns=steady", "agent.py")
         other.submit(sleep, 0).result()  # its start is not measured
         alone = asyncio.run(p99_ms(server.url, other.submit(sleep, 3 * seconds)))
-        figures = [Figure("p99 alone, ms", alone)]
+        figures = [Figure(f"p99 alone: {kind}, ms", ms) for kind, ms in alone.items()]
         for name, large in cases:
             running = other.submit(disturb, server.url, name, sizes, seconds, large=large)
-            added = asyncio.run(p99_ms(server.url, running)) - alone
-            figures.append(Figure(f"added by {name}{' with 1 MB' * large}, ms", added, GOAL_MS))
+            for kind, ms in asyncio.run(p99_ms(server.url, running)).items():
+                title = f"added by {name}{' with 1 MB' * large}: {kind}, ms"
+                figures.append(Figure(title, ms - alone[kind], GOAL_MS))
     print(as_goal_table(describe_machine(server.version), figures))
     return 1 if any(one.meets_goal is False for one in figures) else 0
