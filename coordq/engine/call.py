@@ -31,7 +31,7 @@ def blocking(seconds: float) -> str:
     return f"{max(seconds, BLOCK_MIN_S):.3f}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # not frozen, because that is slow to create
 class Call(Generic[T]):
     """A script call. It is safe to repeat, because every script is idempotent."""
 
@@ -48,6 +48,11 @@ class Call(Generic[T]):
     paged: bool = False
     """Whether the script works in pages. Its last argument and first result are then a cursor, ""
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
+
+
+def paged(script: str, shard: int, args: Iterable[Argument], read: Callable[[Any], T]) -> Call[T]:
+    """Returns the call of a script that works in pages. `args` are those before the cursor."""
+    return Call(script, shard, (*args, ""), read, paged=True)
 
 
 def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:

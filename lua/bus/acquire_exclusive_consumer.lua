@@ -18,8 +18,6 @@ Other consumers are not kept from receiving: this is for those that need to be a
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
 --- @include lib/acknowledge
 local group, consumer, lease_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local key, HELD_MAX = KEYS[1] .. 'bus:exclusive-consumer:' .. group, 1000
@@ -34,15 +32,16 @@ end
 -- Whether an entry that the group holds, and that is due at a moment, is not with this consumer.
 local function is_elsewhere(stream, id, due)
   if due <= now then return true end
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   return pending_entry and pending_entry[2] ~= consumer
 end
 
 local unread_key, held, later = KEYS[1] .. 'bus:unread-index:' .. group, nil, {}
+local announced = {} -- channels whose groups may not know of a message yet, see lib/announcement
+for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do announced[string.match(name, '^.?([^ ]*)')] = true end
 local function status_of(channel)
   local unread = redis.call('ZMSCORE', unread_key, 'c' .. channel, 'n' .. channel, 'l' .. channel)
-  if unread[1] or unread[2] or unread[3] then return 1 end
+  if announced[channel] or unread[1] or unread[2] or unread[3] then return 1 end
   if not held then
     held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
     for i = 1, #held < 2 * HELD_MAX and #held or 0, 2 do

@@ -13,14 +13,11 @@ Returns  how many were extended; the others were delivered to another consumer, 
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
 --- @include lib/acknowledge
 local consumer, held, at = ARGV[1], 0, 3
 
 local function extend(group, stream, id, moment)
-  local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
-  local pending_entry = not pending.err and pending[1]
+  local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
   if not pending_entry or pending_entry[2] ~= consumer then return 0 end
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment, stream .. ' ' .. id)
   return 1

@@ -11,18 +11,8 @@ Shared by flows/stage_page and flows/add_tasks, whose headers refer to this for 
 A child with one plain edge has no pending parents. A parent that is one of these steps has up to eight edges in its
 spec (option e), and more than that here, with the flag m.
 ]]
-local ARGS_INLINE_MAX = 2048
-
-local function register_route(spec)
-  local queue, name = string.match(spec, '^([^ ]+) ([^ ]+)')
-  local requirement = string.match(spec, ' r=([^ ]+)')
-  if not requirement then return end
-  local route = name .. '@' .. requirement
-  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
-end
-
+--- @include lib/routes
+--- @include lib/sizes
 -- Reads steps from ARGV[at]; returns them and the position after them.
 local function read_steps(at)
   local steps, amount = {}, tonumber(ARGV[at])
@@ -39,7 +29,7 @@ local function write_steps(steps)
   local records, due, queues = {}, {}, {}
   for _, step in ipairs(steps) do
     local body = step.args
-    if #body > ARGS_INLINE_MAX then
+    if #body > INLINE_MAX then
       records[#records + 1], records[#records + 2] = KEYS[1] .. 'p:' .. step.id, body
       body = '@'
     end
@@ -57,7 +47,8 @@ local function write_steps(steps)
   if #due > 0 then redis.call('ZADD', KEYS[1] .. 'due', unpack(due)) end
   for _, step in ipairs(steps) do
     local queue, name = string.match(step.spec, '^([^ ]+) ([^ ]+)')
-    register_route(step.spec)
+    local requirement = string.match(step.spec, ' r=([^ ]+)')
+    if requirement then register_route(queue, name .. '@' .. requirement) end
     queues[queue] = true
     change_counter(queue, 'waiting', 1)
     add_event(step.id, 'waiting', { version = 1, fence = '0', queue = queue, name = name })
@@ -131,8 +122,13 @@ local function complete_edges(list)
   end
 end
 
-local function write_edge_list(list)
+-- Edges from a task of a running flow to staged steps wait in this LIST until flows/add_tasks adds the steps.
+local function staged_edges_key(staged, parent)
+  return KEYS[1] .. 'staged-edges:' .. staged .. ':' .. parent
+end
+
+local function write_edge_list(list, key)
   for first = list.first, list.last, 2000 do
-    redis.call('RPUSH', KEYS[1] .. 'children:' .. list.parent, unpack(ARGV, first, math.min(first + 1999, list.last)))
+    redis.call('RPUSH', key, unpack(ARGV, first, math.min(first + 1999, list.last)))
   end
 end

@@ -17,6 +17,8 @@ Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-work
 external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside workers, HASH offline-agents since when agents are
 offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is replaced.
 ]]
+--- @include lib/clock
+--- @include lib/leader_event
 --- @include lib/work_budget
 local AGENTS_MAX = 10000
 local new_revision = nil
@@ -59,6 +61,17 @@ end
 -- A consensus store may have an override for an agent that Redis has lost, see supervisor/copy_overrides.
 local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
+end
+
+-- agent: as stored, if it is known. kind: w for one in a worker, o for one outside. Returns the agent, and whether it changed.
+local function set_profile(name, agent, profile, kind, who)
+  if agent and agent.profile == profile and agent.kind == kind then return agent, false end
+  local is_known = agent ~= nil
+  agent = agent or new_agent(name)
+  agent.version, agent.profile, agent.kind = agent.version + 1, profile, kind
+  write_agent(name, agent)
+  if is_known then add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who) end
+  return agent, true
 end
 
 local function set_override(name, agent, override, who)

@@ -7,7 +7,10 @@ Shared by tasks/enqueue, tasks/enqueue_shedding and schedules/fire, whose header
 A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
 but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
 ]]
-local ARGS_INLINE_MAX = 2048
+--- @include lib/event
+--- @include lib/ready_lists
+--- @include lib/routes
+--- @include lib/sizes
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_state
 local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
 local records, large_args, room_left, reply
@@ -113,7 +116,7 @@ local function get_replacements()
     local status, spec, body, outcome = string.match(redis.call('GET', key) or '', '^([^\n]+)\n([^\n]+)\n([^\n]*)(.*)$')
     if not status then return end
     local state, version, rest = string.match(status, '^(%l)(%d+)(.*)$')
-    local is_large = #change.args > ARGS_INLINE_MAX
+    local is_large = #change.args > INLINE_MAX
     local old_bytes = body == '@' and redis.call('STRLEN', large) or #body
     if is_large then redis.call('SET', large, change.args) elseif body == '@' then redis.call('UNLINK', large) end
     status = string.format('%s%d%s', state, version + 1, rest)
@@ -158,7 +161,7 @@ end
 
 local function add_record(group, id, args, size)
   local body = args
-  if #args > ARGS_INLINE_MAX then
+  if #args > INLINE_MAX then
     large_args[#large_args + 1] = KEYS[1] .. 'p:' .. id
     large_args[#large_args + 1] = args
     body = '@'
@@ -235,13 +238,6 @@ local function set_timers(group)
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]
   if group.delay_ms > 0 and string.sub(first, -22) == group.ids[1] then wake_workers(group.queue, group.list, 1, true) end
-end
-
--- A new requirement: all workers of the queue check whether they can serve it.
-local function register_route(queue, route)
-  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
 end
 
 local function queue_group(group)

@@ -7,18 +7,20 @@ requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while th
 The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
+--- @include lib/event
+--- @include lib/make_ready
 --- @include lib/checkpoints
 --- @include lib/ended
 --- @include lib/limit_state
 --- @include lib/output_readers
 --- @include lib/retention
+--- @include lib/sizes
 local ended_ids = {}
 local ended_tasks = {} -- with children or a flow, see lib/propagate_completion
 
 -- Returns the last line of the record for an outcome, and stores a large one in o:<id>; see lib/outcome.
 -- task: already in its new state.
 local function store_outcome(task, outcome)
-  local INLINE_MAX = 2048
   if not outcome or outcome == '' then return nil end
   local is_large, start, stop = #outcome > INLINE_MAX, nil, nil
   if is_large and task.state ~= 's' then
@@ -132,7 +134,7 @@ local function end_task(task, state, outcome, detail)
   end
   if task.mailbox ~= '-' then
     -- a message has the whole error, which a requeue may replace before it is read; a large result stays in o:<id>
-    notify_mailboxes(task.id, task.mailbox, state == 's' and text or format_record(task, outcome))
+    notify_mailboxes(task.mailbox, { task.id .. '\n' .. (state == 's' and text or format_record(task, outcome)) })
   end
   if task.flags ~= '-' and string.find(task.flags, 'f', 1, true) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'

@@ -15,6 +15,7 @@ Idle workers block on marker:<queue>:<route>; a burst adds up to eight markers, 
 Workers with too many queues or routes for that read the events instead, and STREAM wakeups for markers that come
 without an event. It exists only while there is such a worker.
 ]]
+--- @include lib/queue
 local function ready_ms_of(entry)
   return tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or 0
 end
@@ -26,7 +27,7 @@ local function ready_rank(entry, list, strict)
   return string.format('%d', moment - head_start_ms)
 end
 
--- Ranks a list without tenants in the index by its first entry, or removes it if it has none.
+-- Ranks a list in the index by its first entry, or removes it if it has none.
 local function rank_list(queue, list, first)
   local key = KEYS[1] .. 'ready-index:' .. queue
   if not first then return redis.call('ZREM', key, list) end
@@ -47,7 +48,7 @@ local function add_markers(queue, route, amount, has_event)
   end
   redis.call('ZADD', KEYS[1] .. 'marker:' .. queue .. ':' .. route, unpack(markers))
   if has_event then return end
-  redis.pcall('XADD', KEYS[1] .. 'wakeups', 'NOMKSTREAM', 'MAXLEN', '~', '1000', '*', 'e', 'wakeup ' .. queue .. ' ')
+  redis.pcall('XADD', KEYS[1] .. 'wakeups', 'NOMKSTREAM', 'MAXLEN', '~', '1000', '*', 'e', 'wakeup ' .. queue .. ' - \n')
 end
 
 local function wake_workers(queue, list, entries, has_event)

@@ -24,7 +24,7 @@ local function will_propagate(id)
     local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
     return state == 'building' or state == 'staged'
   end
-  if not string.find('sfc', task.state, 1, true) then return true end
+  if not string.find('sfc', task.state, 1, true) or string.find(task.flags, 'y', 1, true) then return true end
   local other = task.state == 'f' and option(task, 'k')
   other = other and load_record(other)
   return other and not string.find('sfc', other.state, 1, true) or false
@@ -32,9 +32,13 @@ end
 
 -- Each of the tasks that it waits for must have the edge to it, and their number must be the counted one.
 local function repair_wait_for_tasks(task, wait)
+  local pages = redis.call('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched', 'unwatch')
+  if pages[2] or pages[1] and zset_has('due', 'w' .. task.id) then return end
+  if pages[1] then return resume_task(task, 'only some of the tasks that it waited for would have woken it') end
   local open, propagating = 0, 0
-  for _, id in ipairs(wait.ids) do
-    local other = load_record(id)
+  for at = #wait.ids, 1, -1 do -- the last ones are most likely open
+    if open > 100 then return end -- a later audit gets further, when these have ended
+    local id, other = wait.ids[at], load_record(wait.ids[at])
     if other and not string.find('sfc', other.state, 1, true) then
       open = open + 1
       if not has_edge(id, task.id .. 'aw') or not string.find(other.flags, 'm', 1, true) then
@@ -44,7 +48,7 @@ local function repair_wait_for_tasks(task, wait)
       end
     elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
       open = open + 1
-    elseif redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
+    elseif other and string.find(other.flags, 'y', 1, true) or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
       propagating = propagating + 1
     end
   end
@@ -105,6 +109,17 @@ local function repair_waiting(task)
   end
 end
 
+-- Whether steps are staged for a flow, or may have been when the audit read the edges: those into them were not in place.
+local function has_staged_steps(flow)
+  local AUDIT_MS, STAGED_MAX = 3600000, 100
+  if now - (tonumber(redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'merged') or 0) or 0) < AUDIT_MS then return true end
+  local all_staged = redis.pcall('SRANDMEMBER', KEYS[1] .. 'flows:staged', STAGED_MAX)
+  for _, staged in ipairs(all_staged) do
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. staged, 'into') == flow then return true end
+  end
+  return #all_staged == STAGED_MAX
+end
+
 -- subject: "<id> <edges into it> <parent>,...", as a search through all edges has found them.
 local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
@@ -113,7 +128,7 @@ local function repair_orphan(subject)
   if (option(task, 'E') or 'x') ~= 'x' then return end -- a callback waits for its flow
   local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
   -- a retry propagates the ends of succeeded tasks again, page by page
-  if facts[1] == 'retrying' or facts[2] then return end
+  if facts[1] == 'retrying' or facts[2] or option(task, 'f') and has_staged_steps(option(task, 'f')) then return end
   if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end
   for parent in string.gmatch(parents, '[^,]+') do
     if will_propagate(parent) then return end

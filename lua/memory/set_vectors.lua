@@ -4,11 +4,10 @@ memory/set_vectors: stores vectors with the name of their embedder, for entries 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  embedder    its name
-ARGV[2...]           id and vector of each entry; at most 100
+ARGV[2...]           id and vector of each entry; at most 50
 
 Returns  0 if they are stored, else the limit in bytes that they would exceed
 ]]
---- @include lib/clock
 --- @include lib/memory
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
 for at = 2, #ARGV, 2 do

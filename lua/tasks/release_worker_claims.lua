@@ -13,13 +13,7 @@ Returns  {cursor, {released}}
 Call it only when all processes of the worker are known to have ended: silence is no proof, and what is taken from a
 living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
 ]]
---- @include lib/clock
 --- @include lib/epoch
---- @include lib/record
---- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local refused = stale_epoch_error(ARGV[1])
@@ -28,7 +22,7 @@ local crash, at = ARGV[3] == 'crash', ARGV[4] == '' and '0' or ARGV[4]
 local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
 local cursor, released = page[1] == '0' and '' or page[1], 0
 for i = 1, #page[2], 2 do
-  if released >= work_left then
+  if work_left <= 0 then
     cursor = at -- the next call reads this page again
     break
   end

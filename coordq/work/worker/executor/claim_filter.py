@@ -76,7 +76,7 @@ class ClaimFilter:
         )
         self.routes = join_routes(self._tasks + self._requirements)
         queues, amount = len(self.weights), len(self._tasks) + len(self._requirements)
-        self.is_wide = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
+        self.is_large = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
 
     def routes_without(self, names: Collection[str]) -> str:
         """`routes`, without those of tasks with these names."""
@@ -87,10 +87,10 @@ class ClaimFilter:
         return [route for route in routes if route.partition("@")[0] not in names]
 
     def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
-        """The keys to block on while nothing is ready. A wide child has none: it reads events."""
+        """The keys to block on while nothing is ready. With `is_large` there are none."""
         return [
             keys.marker(root, queue, route)
-            for queue in (() if self.is_wide else self.weights)
+            for queue in (() if self.is_large else self.weights)
             for route in (*self._routes_without(without), ANY_ROUTE)
         ]
 
