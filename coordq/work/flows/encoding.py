@@ -22,6 +22,7 @@ PAGE_STEPS_MAX: Final = 100
 PAGE_BYTES_MAX: Final = 128 * 1024
 """A page ends when its arguments and edges reach this size."""
 STEP_BYTES_MIN: Final = PAGE_BYTES_MAX // PAGE_STEPS_MAX + 1
+"""What a step counts as at least, so that a page has at most PAGE_STEPS_MAX."""
 EDGE_BYTES: Final = 300
 """What an edge counts as, so that a page has at most about 400."""
 SPEC_EDGES_MAX: Final = 8

@@ -38,6 +38,7 @@ P = ParamSpec("P")
 PROPOSAL_MAX: Final = 256 * 1024
 """Bytes of JSON."""
 WAITED_MAX: Final = 10_000
+"""How many tasks one `ctx.wait_for` takes."""
 Work = Coroutine[Any, Any, Any]
 _WAIT_KINDS: Final = {
     "wait_for": "tasks",

@@ -136,7 +136,8 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         raise ValueError("its arguments are gone")
     version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
-    token, flags = fence.decode(), rest.rpartition(b" ")[2]
+    token = fence.decode()
+    flags = b"" if rest.endswith(b" -") else rest.rpartition(b" ")[2]
     return Claim(
         text_id,
         int(token),
@@ -146,10 +147,10 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         read_spec(spec),
         args,
         f"{text_id}|{token}",
-        flags != b"-" and b"s" in flags,
+        b"s" in flags,
         total_left_ms=_total_left_ms(more[0]) if more else None,
         size=len(record),
-        holds_slots=flags != b"-" and b"h" in flags,
+        holds_slots=b"h" in flags,
     )
 
 

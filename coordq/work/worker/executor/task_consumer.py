@@ -85,7 +85,7 @@ class TaskConsumerContext:
     """Held by the one of them that has waited longest."""
 
 
-def _cost_of(ended: tuple[ActiveClaim, TaskOutcome]) -> int:
+def _redis_cost(ended: tuple[ActiveClaim, TaskOutcome]) -> int:
     """What an outcome costs Redis: 1 for a success that no flow, parent, limit or key waits for."""
     spec = ended[0].claim.spec
     if spec.limits or ended[0].claim.holds_slots or ended[1].kind == "suspend":
@@ -334,7 +334,7 @@ class TaskConsumer:
     def _next_batch(self) -> list[tuple[ActiveClaim, TaskOutcome]]:
         """The outcomes for the next call: all, or half as many as claims are held."""
         most = min(OUTCOMES_MAX, max(SPLIT_MIN, (len(self._slots.active) + 1) // 2))
-        most = min(most, OUTCOMES_MAX // max(map(_cost_of, self._outcomes[:most]), default=1))
+        most = min(most, OUTCOMES_MAX // max(map(_redis_cost, self._outcomes[:most]), default=1))
         batch = next(chunks(self._outcomes, most, lambda o: o[0].claim.size + len(o[1].body)), [])
         del self._outcomes[: len(batch)]
         self._woken = False
@@ -379,7 +379,7 @@ class TaskConsumer:
         No wake-up is sent for a task that became due while no slot was free.
         """
         is_waiting = self._blocked and self._slots.free > 0
-        return is_waiting and len(batch) == 1 and _cost_of(batch[0]) == 1
+        return is_waiting and len(batch) == 1 and _redis_cost(batch[0]) == 1
 
     async def _follow_up(
         self, connection: DedicatedConnection, request: ClaimRequest, claimed: ClaimResult
