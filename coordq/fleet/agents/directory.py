@@ -359,13 +359,13 @@ def _parse_agent(
 
 
 def _words(text: str) -> frozenset[str]:
-    return frozenset(_WORD.findall(text.lower()))
+    return frozenset(_WORD.findall(text.lower().replace("_", " ")))
 
 
 def _all_words(name: str, profile: AgentProfile) -> frozenset[str]:
     persona = json.dumps(dict(profile.persona), ensure_ascii=False)
     parts = (name, profile.role, *profile.capabilities, *profile.tasks, profile.interests, persona)
-    return _words(" ".join(parts).replace("_", " "))
+    return _words(" ".join(parts))
 
 
 @dataclass(slots=True)
