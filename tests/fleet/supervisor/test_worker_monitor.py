@@ -82,7 +82,7 @@ def test_killed_worker_is_suspect_and_then_dead(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:
     """Parent and children are killed, so none can report it."""
-    new_supervisor(zone="control")
+    supervisor = new_supervisor(zone="control")
     new_worker(name="stays", zone="a", **FAST)
     doomed = new_worker(name="dies", zone="a", **FAST)
     wait_for_event(client, "worker-joined", times=2)
@@ -92,6 +92,8 @@ def test_killed_worker_is_suspect_and_then_dead(
     (words,) = wait_for_event(client, "worker-dead")
     assert "declared dead: no heartbeat for" in words
     assert "the other worker of zone a is alive" in words
+    supervisor.wait_for(f"worker-dead {status_of(client, 'dies').name}: {words}")
+    assert "worker-joined" not in supervisor.log()
     assert [
         kind
         for kind, subject, _ in reported(client, "worker-suspect", "worker-dead")

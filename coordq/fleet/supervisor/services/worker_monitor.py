@@ -8,6 +8,7 @@ The counters of the queues are read before and after a partition, to report what
 
 from __future__ import annotations
 
+import logging
 import socket
 from typing import Any, ClassVar, Final
 
@@ -54,6 +55,15 @@ AGAIN_S: Final = 0.01
 RETRY_S: Final = 0.2
 
 PAGE: Final = 1000
+
+_LOG_LEVELS: Final = {
+    **dict.fromkeys(("worker-dead", "worker-cut-off", "worker-flapping"), logging.WARNING),
+    **dict.fromkeys(("partition-detected", "read-only"), logging.WARNING),
+    **dict.fromkeys(("worker-rejoined", "partition-healed", "writable"), logging.INFO),
+}
+"""Failures and recoveries appear in the leader's log. The other events do so at the level debug."""
+
+_log = logging.getLogger("coordq.supervisor")
 
 
 class WorkerMonitor(LeaderService):
@@ -227,8 +237,9 @@ class WorkerMonitor(LeaderService):
         if not self._events:
             return
         await term.run(add_leader_events(0, term.epoch, self._events))
-        for kind, _, _ in self._events:
+        for kind, subject, detail in self._events:
             self.counts[kind.replace("-", "_")] += 1
+            _log.log(_LOG_LEVELS.get(kind, logging.DEBUG), "%s %s: %s", kind, subject, detail)
         self._events = []
 
 
