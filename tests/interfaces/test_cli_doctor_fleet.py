@@ -12,6 +12,8 @@ from coordq.base.clock import now_ms
 from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
 from coordq.interfaces.cli.doctor import fleet_checks
 from tests.fixtures.commands import Shell
+from tests.work.schedules.schedule_client import ScheduleClient
+from tests.work.shard_client import ShardClient
 
 SETTINGS = {"lease_s": 60.0, "audit_every_s": 60.0}
 
@@ -89,3 +91,23 @@ def test_a_read_only_fleet_is_a_warning(shell: Shell) -> None:
     assert (found["grade"], found["by"]) == ("warn", "operator")
     assert "(moving)" in found["message"]
     assert "coordq fleet read-only off" in found["message"]
+
+
+def test_a_run_that_blocks_its_schedule_is_a_warning(shell: Shell, client: Client) -> None:
+    """A short overlap is normal, and so is a long run that makes none be skipped."""
+    schedules = ScheduleClient(shard := ShardClient(client.engine))
+    schedules.add("short")
+    schedules.add("long")
+    schedules.add("hung")
+    runs = {name: schedules.fire(name).detail for name in ("short", "long", "hung")}
+    for name in ("long", "hung"):
+        a_minute_ago = shard.now_ms() - 60_000
+        line = f"{a_minute_ago} {runs[name]} - {a_minute_ago}"
+        shard.execute("HSET", shard.key(f"schedule:{name}"), "runs", line)
+    assert [schedules.fire(name).outcome for name in ("short", "hung")] == ["skipped"] * 2
+    add_supervisor(client, "s1")
+
+    assert [view.name for view in client.schedules.list() if view.warning] == ["hung"]
+    assert f"See `coordq why {runs['hung']}`" in " ".join(shell("doctor").stdout.split())
+    client.tasks.cancel(runs["hung"])
+    assert not client.schedules.get("hung").warning

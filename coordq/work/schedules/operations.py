@@ -42,27 +42,34 @@ async def with_warnings(engine: AsyncEngine, page: SchedulePage) -> list[Schedul
     if all(view.state != "active" for view in page.schedules):
         return list(page.schedules)
     is_served = await features.load_operation_async("has_scheduler")(engine)
+    return [
+        replace(view, warning=_why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR)
+        if view.state == "active"
+        else view
+        for view in page.schedules
+    ]
 
-    def warning(view: ScheduleView) -> str:
-        if view.state != "active":
-            return ""
-        if not is_served:
-            return NO_SUPERVISOR
-        if page.now_ms - (view.next_ms or 0) < OVERDUE_MS:
-            return ""
-        is_serial = view.schedule.missed == "all" and view.schedule.overlap != "queue"
-        last = view.runs[0] if view.runs else None
-        if is_serial and last and last.state not in {"succeeded", "failed", "cancelled"}:
+
+def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
+    """Returns what holds up an active schedule although a supervisor runs; "" if nothing does."""
+    unfinished = [run for run in view.runs if run.state is None or not run.state.ended]
+    for run in unfinished:
+        if run.id in view.note and now_ms - run.enqueued_ms >= OVERDUE_MS:
             return (
-                f"Schedule {view.name!r} makes up for missed runs one at a time, and waits for "
-                f"the last one. See `coordq why {last.id}`."
+                f"Schedule {view.name!r} skips its runs until an earlier one has ended. See "
+                f"`coordq why {run.id}`, and cancel that task if it hangs."
             )
+    if now_ms - (view.next_ms or 0) < OVERDUE_MS:
+        return ""
+    if unfinished and view.schedule.missed == "all" and view.schedule.overlap != "queue":
         return (
-            f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
-            "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
+            f"Schedule {view.name!r} makes up for missed runs one at a time, and waits for "
+            f"the last one. See `coordq why {unfinished[0].id}`."
         )
-
-    return [replace(view, warning=warning(view)) for view in page.schedules]
+    return (
+        f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
+        "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
+    )
 
 
 async def read_existing(engine: AsyncEngine, name: str) -> tuple[SchedulePage, ScheduleView]:
