@@ -67,14 +67,16 @@ async def agent_list(
     query: Annotated[str, "Words from a name, role, capability or task."] = "",
     limit: Annotated[int, Field(ge=1, le=100)] = 20,
 ) -> Answer:
-    """List the agents that are online, with their capabilities and the tasks that they can run."""
+    """List the agents that are online, with their capabilities, tasks and queues."""
     found = await ctx.client.agents.find(text=query, limit=limit + 1)
+    served = {one.name: one.info.get("queues", ()) for one in await ctx.client.workers.list()}
     agents = [
         without_empty(
             name=one.name,
             role=one.role,
             capabilities=sorted(one.capabilities),
             tasks=sorted(one.tasks),
+            queues=sorted({queue for worker in one.workers for queue in served.get(worker, ())}),
             interests=one.interests,
         )
         for one in found[:limit]

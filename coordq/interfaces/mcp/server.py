@@ -47,6 +47,7 @@ _HINTS: Final = {
     "agent-not-found": " agent_list shows the agents that are online.",
 }
 """For the errors whose own hints speak of Python."""
+_LOGGED_FIELDS: Final = ("id", "name", "queue", "plan", "item", "to")
 
 _log = logging.getLogger("coordq.mcp")
 
@@ -127,6 +128,7 @@ class ToolServer:
         caller = self._caller(request)
         if tool.writes and not caller.can_write:
             needs = "a server without --read-only" if self._read_only else "the scope write"
+            _log.warning("%r may not call %s", caller.name, name)
             return _error("permission-denied", f"{name} needs {needs}. Ask who runs this server.")
         # The SDK's cancel would interrupt the tool between a change in Redis and its reply, and
         # then its cleanup. So the tool runs on, and is told that nobody will read its answer.
@@ -157,8 +159,11 @@ class ToolServer:
         try:
             arguments = tool.check(given)
             ctx = ToolContext(await self.client(), caller, self._session, cancelled, after_answer)
-            return _result(await tool.function(ctx, **arguments))
+            answer = await tool.function(ctx, **arguments)
+            _log_call(tool, caller, given | answer, "ok")
+            return _result(answer)
         except CoordqError as error:
+            _log_call(tool, caller, given, error.code)
             if self._session and isinstance(error, StaleClaim | TaskCancelled):
                 self._session.claims.pop(given.get("token", ""), None)
             return _error(error.code, error.message + _HINTS.get(error.code, ""))
@@ -167,6 +172,13 @@ class ToolServer:
             return _error("bug", f"{type(error).__name__}: {error}. Please report this.")
         finally:
             self._after_answers.start(_close(after_answer))
+
+
+def _log_call(tool: Tool, caller: Caller, fields: dict[str, Any], outcome: str) -> None:
+    """Logs who wrote to what. Contents and the tokens of claims stay out of the log."""
+    if tool.writes:
+        about = {name: fields[name] for name in _LOGGED_FIELDS if name in fields}
+        _log.info("%r called %s %.500r: %s", caller.name, tool.definition.name, about, outcome)
 
 
 async def _close(after_answer: AsyncExitStack) -> None:

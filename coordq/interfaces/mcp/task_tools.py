@@ -42,7 +42,7 @@ async def task_enqueue(
     args: dict[str, Any] = {},  # noqa: B006 - pydantic copies it
     capabilities: Annotated[Sequence[str], "Only an agent with all of these may take it."] = (),
     role: Annotated[str, "Only an agent with this role may take it."] = "",
-    queue: str = "default",
+    queue: Annotated[str, "One of the agent's queues in agent_list."] = "default",
     priority: Priority = "normal",
     delay: Annotated[float, "Seconds until it may start."] = 0,
     depends_on: Annotated[Sequence[str], "Ids of tasks that must succeed first."] = (),

@@ -15,6 +15,7 @@ import coordq
 from coordq import Client
 from coordq.coordination.memory.records import ExpertVote
 from coordq.errors import AskFailed
+from coordq.testing import InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.interfaces.mcp.support import TOKENS, MCPServerProcess
 from tests.pages import read_page
@@ -148,6 +149,43 @@ async def test_one_agent_does_the_task_of_another(server: MCPServerProcess) -> N
         for _ in range(2):
             await bob("task_finish", token=claim["token"], result='{"text": "not parsed"}')
         assert await waiting == {"state": "succeeded", "result": '{"text": "not parsed"}'}
+
+
+async def test_a_client_finds_the_queue_of_a_task(server: MCPServerProcess, client: Client) -> None:
+    """It cannot see the decorator, and nobody serves the default queue."""
+    agent = coordq.Agent("mailer")
+
+    @agent.task(queue="mail")
+    async def send_mail() -> str:
+        return "sent"
+
+    with InProcessWorker(client, agent, queues=["mail"]):
+        async with server.connect() as call:
+
+            async def listed() -> Any:
+                return (await call("agent_list", query="send_mail"))["agents"]
+
+            (mailer,) = await wait_until_async(listed)
+            (queue,) = mailer["queues"]
+            task = (await call("task_enqueue", name="send_mail", queue=queue))["id"]
+            assert (await call("task_result", id=task, wait=50))["result"] == "sent"
+
+
+async def test_the_log_names_who_wrote_and_keeps_contents_out(server: MCPServerProcess) -> None:
+    """An operator must be able to tell which client has cancelled a task."""
+    async with server.connect("bob") as bob, server.connect("viewer") as viewer:
+        task = (await bob("task_enqueue", name="pay", args={"card": "4-2-4-2"}, queue="log"))["id"]
+        await bob("agent_register")
+        token = (await bob("task_claim", queues=["log"]))["token"]
+        await viewer("task_why", id=task)
+        await viewer.error("task_cancel", id=task)
+        await bob("task_cancel", id=task)
+        await bob.error("task_progress", token=token)
+
+    server.wait_for("'bob' called task_progress {}: task-cancelled")
+    assert "'viewer' may not call task_cancel" in server.log()
+    assert f"'bob' called task_cancel {{'id': '{task}'}}: ok" in server.log()
+    assert not [text for text in ("4-2-4-2", token, "task_why") if text in server.log()]
 
 
 async def test_progress_renews_the_lease_and_silence_loses_the_task(

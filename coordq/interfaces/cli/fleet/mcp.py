@@ -54,10 +54,10 @@ def mcp_command(
     except ImportError as missing:
         raise missing_extra("The MCP server needs the package mcp 2", "mcp") from missing
     from coordq.connection import connect_async
-    from coordq.work.process.logs import set_last_resort
+    from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
-    set_last_resort()
+    logs.set_last_resort()
     connect = partial(
         connect_async, cli.url, namespace=cli.namespace, redis_timeout=cli.redis_timeout
     )
@@ -67,6 +67,7 @@ def mcp_command(
         return
     rules = access_rules(**access)
     listener, url = listen(host, port, rules)
+    logs.configure("", form="text", level="info", everything=False, role="mcp")
     announce = partial(cli.print, {"url": f"{url}/mcp"}, f"MCP at {url}/mcp")
     with listener:
         run_main(_run(server, partial(serve, server.http_app(), listener, rules, announce)))
