@@ -141,6 +141,14 @@ groups:
           summary: "Messages keep becoming dead letters."
           runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+      - alert: CoordqDeadLettersBurst
+        expr: |-
+          increase(max by (namespace, queue) (coordq_tasks_ended_total{state="failed"})[10m:]) > 100
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 100 tasks of the queue {{ $labels.queue }} became dead letters in ten minutes."
+          runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
       # All other rules are silent without metrics. This one is raised for a day.
       - alert: CoordqFleetDown
         expr: |-

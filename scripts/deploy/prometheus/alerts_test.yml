@@ -200,6 +200,20 @@ tests:
               summary: Messages keep becoming dead letters.
               runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+  - name: CoordqDeadLettersBurst
+    interval: 1m
+    input_series:
+      - { series: 'coordq_tasks_ended_total{namespace="bad",queue="mail",state="failed"}', values: 0x15 500x15 }
+      - { series: 'coordq_tasks_ended_total{namespace="good",queue="mail",state="failed"}', values: 0x15 50x15 }
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: CoordqDeadLettersBurst
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning, queue: mail }
+            exp_annotations:
+              summary: More than 100 tasks of the queue mail became dead letters in ten minutes.
+              runbook: docs/production/troubleshooting.md#dead-letters-pile-up
+
   - name: CoordqFleetDown
     interval: 1m
     input_series:

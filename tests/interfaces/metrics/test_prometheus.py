@@ -238,6 +238,9 @@ def test_tasks_and_messages_that_fail(fleet: WatchedFleet) -> None:
         fleet.client.tasks.enqueue("charge", {"broken": True}, queue="orders")
     with fleet.raises_alert("CoordqDeadLettersGrowing", kind="message"):
         fleet.client.bus.publish("orders.broken", {"number": 1})
+    with fleet.raises_alert("CoordqDeadLettersBurst", queue="orders"):
+        for _ in range(120):
+            fleet.client.tasks.enqueue("charge", {"broken": True}, queue="orders")
 
 
 def test_a_queue_that_nobody_serves(fleet: WatchedFleet) -> None:
