@@ -73,7 +73,8 @@ def resolve_outcomes(
             record = records.get(current_id)
             if record is None:
                 raise TaskNotFound(
-                    f"There is no task {current_id}: it was deleted, or its retention ran out.",
+                    f"There is no task {current_id}: it was deleted, its retention ran out, or "
+                    "this is the id of a flow, which a task cannot wait for.",
                     id=current_id,
                 )
             outcome, fallback = read_outcome(record)
