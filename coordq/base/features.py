@@ -165,6 +165,9 @@ FEATURES: Final = {
             "django_agents": "coordq.integrations.django.discovery:discover_agents",
             "call_with_django": "coordq.integrations.django.database:call_in_thread",
             "close_django_connections": "coordq.integrations.django.database:close_connections",
+            "check_django_isolation": (
+                "coordq.integrations.django.database:refuse_isolation_in_tests"
+            ),
             "run_with_django": "coordq.integrations.django.database:with_own_thread",
             "command_line": "coordq.interfaces.cli.root:cli",
         }

@@ -6,6 +6,7 @@ A connection belongs to the thread that opened it, so it is checked and closed i
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
@@ -14,6 +15,7 @@ from django.conf import settings
 from django.db import connections
 
 from coordq.errors import Refused
+from coordq.work.tasks.control_exceptions import Reject
 
 T = TypeVar("T")
 _inherited: Final[list[object]] = []
@@ -57,6 +59,16 @@ def close_connections() -> None:
     """Closes the connections of a thread that ends: Django could not drop its test database."""
     if settings.configured:
         connections.close_all()
+
+
+def refuse_isolation_in_tests(task: str) -> None:
+    """Raises Reject during Django's tests, whose databases a new process would not know."""
+    # Django has no public way to ask whether `setup_test_environment` is in effect.
+    if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
+        raise Reject(
+            f'{task} has isolation="process", so it would use your real database instead of '
+            "Django's test database. In a test, call it as a function."
+        )
 
 
 async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:

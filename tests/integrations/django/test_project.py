@@ -185,3 +185,25 @@ def test_the_test_in_the_guide_passes(tmp_path: Path, postgres: PostgresServer) 
         file.write("import gc; gc.disable()  # it could close them by chance\n")
 
     assert "Ran 2 tests" in project.manage("test", "shop", "--noinput")
+
+
+ISOLATED_TEST = """
+from coordq.errors import TaskFailed
+
+class IsolationTests(OrderTests):
+    def test_isolated(self):
+        task = get_client().tasks.enqueue("in_process")
+        run_burst(get_client(), *discover_agents())
+        self.assertRaisesRegex(TaskFailed, "would use your real database", task.result, 0)
+"""
+
+
+@pytest.mark.long
+def test_a_test_never_reaches_the_real_database(tmp_path: Path, postgres: PostgresServer) -> None:
+    """The process of an isolated task loads the settings again, without the test databases."""
+    pytest.importorskip("django")
+    project = Project(tmp_path, DATABASES={"default": database(postgres)})
+    with (project.folder / "shop/tests.py").open("a") as file:
+        file.write(ISOLATED_TEST)
+
+    assert "Ran 1 test" in project.manage("test", "shop", "-k", "test_isolated", "--noinput")
