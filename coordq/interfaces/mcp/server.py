@@ -47,7 +47,7 @@ _HINTS: Final = {
     "agent-not-found": " agent_list shows the agents that are online.",
 }
 """For the errors whose own hints speak of Python."""
-_LOGGED_FIELDS: Final = ("id", "name", "queue", "plan", "item", "to")
+_LOGGED_FIELDS: Final = ("id", "agent", "name", "queue", "plan", "item", "to")
 
 _log = logging.getLogger("coordq.mcp")
 
@@ -176,9 +176,13 @@ class ToolServer:
 
 def _log_call(tool: Tool, caller: Caller, fields: dict[str, Any], outcome: str) -> None:
     """Logs who wrote to what. Contents and the tokens of claims stay out of the log."""
-    if tool.writes:
-        about = {name: fields[name] for name in _LOGGED_FIELDS if name in fields}
-        _log.info("%r called %s %.500r: %s", caller.name, tool.definition.name, about, outcome)
+    found_nothing = fields.get("claimed") is False or fields.get("messages") == []
+    if not tool.writes or found_nothing:
+        return
+    about = {name: fields[name] for name in _LOGGED_FIELDS if isinstance(fields.get(name), str)}
+    if isinstance(token := fields.get("token"), str):
+        about["id"] = token.partition(".")[0]
+    _log.info("%r called %s %.500r: %s", caller.name, tool.definition.name, about, outcome)
 
 
 async def _close(after_answer: AsyncExitStack) -> None:

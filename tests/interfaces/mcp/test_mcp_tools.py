@@ -177,15 +177,19 @@ async def test_the_log_names_who_wrote_and_keeps_contents_out(server: MCPServerP
         task = (await bob("task_enqueue", name="pay", args={"card": "4-2-4-2"}, queue="log"))["id"]
         await bob("agent_register")
         token = (await bob("task_claim", queues=["log"]))["token"]
+        await bob("plan_edit", plan="log", items={"pay": {"title": "Use 4-2-4-2"}})
+        assert (await bob("task_claim", plan="log"))["claimed"]
+        assert not (await bob("task_claim", queues=["log"], agent="bob"))["claimed"]
         await viewer("task_why", id=task)
         await viewer.error("task_cancel", id=task)
         await bob("task_cancel", id=task)
         await bob.error("task_progress", token=token)
 
-    server.wait_for("'bob' called task_progress {}: task-cancelled")
+    server.wait_for(f"'bob' called task_progress {{'id': '{task}'}}: task-cancelled")
     assert "'viewer' may not call task_cancel" in server.log()
     assert f"'bob' called task_cancel {{'id': '{task}'}}: ok" in server.log()
-    assert not [text for text in ("4-2-4-2", token, "task_why") if text in server.log()]
+    unwanted = ("4-2-4-2", token, "task_why", "task_claim {'agent': 'bob'}: ok")
+    assert not [text for text in unwanted if text in server.log()]
 
 
 async def test_progress_renews_the_lease_and_silence_loses_the_task(
