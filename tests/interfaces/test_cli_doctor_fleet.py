@@ -109,5 +109,7 @@ def test_a_run_that_blocks_its_schedule_is_a_warning(shell: Shell, client: Clien
 
     assert [view.name for view in client.schedules.list() if view.warning] == ["hung"]
     assert f"See `coordq why {runs['hung']}`" in " ".join(shell("doctor").stdout.split())
+    assert not schedules.add("hung", replace=True, overlap="queue").warning
+    assert schedules.add("hung", replace=True).warning
     client.tasks.cancel(runs["hung"])
     assert not client.schedules.get("hung").warning

@@ -50,7 +50,7 @@ def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
 def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
     """Returns what holds up an active schedule although a supervisor runs; "" if nothing does."""
     unfinished = [run for run in view.runs if run.state is None or not run.state.ended]
-    for run in unfinished:
+    for run in unfinished if view.schedule.overlap == "skip" else ():
         if run.id in view.note and now_ms - run.enqueued_ms >= OVERDUE_MS:
             return (
                 f"Schedule {view.name!r} skips its runs until an earlier one has ended. See "
