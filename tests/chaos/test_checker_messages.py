@@ -11,6 +11,7 @@ import pytest
 from chaos.checks.checker import check
 from chaos.history.bus_history import AcknowledgedMessage, TranscriptTurn
 from chaos.workload.listeners import BURST_TOPIC, ORDERED, SLOW, UNORDERED
+from chaos.workload.polls import POLL_MAILBOXES
 from tests.chaos.history_builder import A, BuildHistory, HistoryBuilder, broken_rules
 from tests.chaos.message_builder import (
     ONE,
@@ -208,6 +209,29 @@ def out_of_order(builder: HistoryBuilder) -> None:
 def test_lost_and_leftover_messages_are_found(build: BuildHistory) -> None:
     """Each group is checked: one group's success does not help the other."""
     assert broken_rules(build) - {"unread"} == {"message"}
+
+
+@pytest.mark.parametrize(("failover_ms", "rules"), [(-60_000, []), (-30_000, ["message"])])
+def test_only_a_message_that_a_failover_lost_may_be_overtaken(
+    failover_ms: int, rules: list[str]
+) -> None:
+    """The failover may be over long before a slow handler has ended."""
+    builder = HistoryBuilder()
+    out_of_order(builder)
+    messages = builder.history.bus.messages
+    messages[ONE] = messages[ONE]._replace(requested_ms=-60_000, ms=-60_000)
+    builder.history.rollbacks[0] = [(failover_ms, failover_ms)]
+
+    assert [one.rule for one in check(builder.history).violations] == rules
+
+
+@pytest.mark.parametrize(("reason", "rules"), [("crashed: again", []), ("exception: ", ["answer"])])
+def test_a_poll_is_given_up_only_after_crashes(reason: str, rules: list[str]) -> None:
+    """A second fault may kill the worker while the message runs alone."""
+    builder = HistoryBuilder()
+    leave(builder, dead_letters={(min(POLL_MAILBOXES), ONE): reason})
+
+    assert [one.rule for one in check(builder.history).violations] == rules
 
 
 def redelivered_after_the_acknowledgement(builder: HistoryBuilder) -> None:

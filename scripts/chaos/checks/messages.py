@@ -28,7 +28,8 @@ from coordq.base.ids import shard_of
 
 CALLS_TO_REDIS: Final = 3
 """After so many calls of its process an acknowledgement is in Redis; one more than necessary."""
-FAILURES: Final = ("exception: ", "too many deliveries", "crashed: ")
+CRASHED: Final = "crashed: "
+FAILURES: Final = ("exception: ", "too many deliveries", CRASHED)
 """How the reasons of dead letters begin: a handler failed, or workers died."""
 STOPPED_MS: Final = 5_000
 """A message may have been published so long before its run, when its worker was stopped."""
@@ -73,8 +74,9 @@ def _dead_letters(
     history: History, runs: dict[tuple[str, str], list[ListenerRun]]
 ) -> Iterator[Violation]:
     for (group, message_id), reason in history.final_state.bus.dead_letters.items():
-        if group in POLL_MAILBOXES:  # their runs are not recorded, and none of them should fail
-            yield Violation("answer", message_id, f"{group} has given it up: {reason}")
+        if group in POLL_MAILBOXES:  # their runs are not recorded, and fail only with their worker
+            if not reason.startswith(CRASHED):
+                yield Violation("answer", message_id, f"{group} has given it up: {reason}")
         elif (group, message_id) not in runs and not group.startswith(FANOUT):
             evidence = f"no handler of {group} has seen it, and it is a dead letter: {reason}"
             yield Violation("unread", message_id, evidence)
@@ -111,13 +113,20 @@ def _never_sent(history: History) -> Iterator[Violation]:
 def _out_of_order(
     history: History, runs: dict[tuple[str, str], list[ListenerRun]]
 ) -> Iterator[Violation]:
-    """An ordered group handles the messages of one producer and stream one by one, in order."""
+    """An ordered group handles the messages of one producer and stream one by one, in order.
+
+    A message that a failover may have lost is left out. The new primary does not know it, and
+    delivers the next ones while a worker still handles it.
+    """
     streams: dict[tuple[str, str], list[str]] = defaultdict(list)
     # a producer that was started again has several journals, which are read in any order
     for message_id, message in sorted(
         history.bus.messages.items(), key=lambda one: one[1].requested_ms
     ):
-        if ORDERED in groups_for(message.stream[1:]):
+        may_be_lost = history.rolled_back_monotonic(
+            shard_of(message_id), message.requested_ms, message.ms
+        )
+        if ORDERED in groups_for(message.stream[1:]) and not may_be_lost:
             streams[message.producer, message.stream].append(message_id)
     for (_, stream), ids in streams.items():
         for message_id, evidence, window in find_out_of_order(
