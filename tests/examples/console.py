@@ -65,6 +65,8 @@ class Shell:
         self._terminal, screen = pty.openpty()
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         settings = {"COORDQ_URL": url, "PATH": path, "TERM": "xterm", "COLUMNS": "100", "TZ": "UTC"}
+        # Otherwise an example that runs pytest spends minutes deleting the files of earlier runs.
+        settings["PYTEST_DEBUG_TEMPROOT"] = str(folder.parent)
         self._bash = subprocess.Popen(
             ["bash"],
             cwd=folder,
