@@ -165,7 +165,7 @@ FEATURES: Final = {
             "django_agents": "coordq.integrations.django.discovery:discover_agents",
             "call_with_django": "coordq.integrations.django.database:call_in_thread",
             "close_django_connections": "coordq.integrations.django.database:close_connections",
-            "check_django_isolation": (
+            "refuse_isolation_in_tests": (
                 "coordq.integrations.django.database:refuse_isolation_in_tests"
             ),
             "run_with_django": "coordq.integrations.django.database:with_own_thread",

@@ -50,12 +50,15 @@ def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
 def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
     """Returns what holds up an active schedule although a supervisor runs; "" if nothing does."""
     unfinished = [run for run in view.runs if run.state is None or not run.state.ended]
-    for run in unfinished if view.schedule.overlap == "skip" else ():
-        if run.id in view.note and now_ms - run.enqueued_ms >= OVERDUE_MS:
-            return (
-                f"Schedule {view.name!r} skips its runs until an earlier one has ended. See "
-                f"`coordq why {run.id}`, and cancel that task if it hangs."
-            )
+    # The note of a schedule that skipped a run names the task that was in the way.
+    blocking = [
+        run for run in unfinished if run.id in view.note and now_ms - run.enqueued_ms >= OVERDUE_MS
+    ]
+    if blocking and view.schedule.overlap == "skip":
+        return (
+            f"Schedule {view.name!r} skips its runs until an earlier one has ended. See "
+            f"`coordq why {blocking[0].id}`, and cancel that task if it hangs."
+        )
     if now_ms - (view.next_ms or 0) < OVERDUE_MS:
         return ""
     if unfinished and view.schedule.missed == "all" and view.schedule.overlap != "queue":

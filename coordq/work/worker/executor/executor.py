@@ -421,7 +421,7 @@ class Executor:
     async def _run_isolated(self, run: Execution, ctx: Context) -> TaskOutcome | None:
         """Run the handler in a process of its own, which applies dependencies and middleware."""
         if "django.db" in sys.modules:
-            features.load_part("check_django_isolation")(run.handler.name)
+            features.load_part("refuse_isolation_in_tests")(run.handler.name)
         source = run.handler.source
         targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
         outcome = await run_isolated(
