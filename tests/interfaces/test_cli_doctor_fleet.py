@@ -113,3 +113,22 @@ def test_a_run_that_blocks_its_schedule_is_a_warning(shell: Shell, client: Clien
     assert schedules.add("hung", replace=True).warning
     client.tasks.cancel(runs["hung"])
     assert not client.schedules.get("hung").warning
+
+
+def test_an_overdue_schedule_says_what_it_waits_for(client: Client) -> None:
+    """One that makes up for missed runs waits for its last run; for others the cause is unknown."""
+    schedules = ScheduleClient(ShardClient(client.engine))
+    schedules.add("catching-up", missed="all")
+    schedules.add("late")
+    run = schedules.fire("catching-up").detail
+    schedules.fire("late")
+    add_supervisor(client, "s1")
+    assert not any(view.warning for view in client.schedules.list())
+
+    for name in ("catching-up", "late"):
+        schedules.make_due(name, ago_ms=60_000)
+
+    assert f"See `coordq why {run}`" in client.schedules.get("catching-up").warning
+    assert "is overdue" in client.schedules.get("late").warning
+    client.tasks.cancel(run)
+    assert "is overdue" in client.schedules.get("catching-up").warning
