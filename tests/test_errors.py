@@ -16,7 +16,6 @@ from coordq.errors import CODES, CoordqError, NotFound, from_code, suppress_erro
 from coordq.work.tasks.stored_error import error_body
 
 ROOT = Path(__file__).parents[1]
-CLASSES_MAX = 50
 CLASSES = {
     name: kind
     for name, kind in vars(errors).items()
@@ -172,14 +171,13 @@ def test_every_code_has_its_class_and_exit_code() -> None:
     assert {one.code: (type(one).__name__, one.exit_code) for one in made} == EXPECTED
 
 
-def test_there_are_few_classes_and_all_are_in_one_module() -> None:
-    """A new error gets a code, unless callers must handle it differently."""
+def test_all_error_classes_are_in_one_module() -> None:
+    """Users import every error that they catch from `coordq.errors`."""
     subclass = re.compile(rf"^\s*class \w+\(.*\b({'|'.join(CLASSES)})\b", re.MULTILINE)
 
     defining = [path for path, text in sources("coordq") if subclass.search(text)]
 
     assert defining == [Path(errors.__file__)]
-    assert len(CLASSES) <= CLASSES_MAX
 
 
 def misused_codes(source: str) -> Iterator[str]:

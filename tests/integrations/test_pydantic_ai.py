@@ -332,6 +332,7 @@ def test_what_a_retry_cannot_cure_ends_the_task(
 
 
 def test_a_tool_that_waits_is_told_how_to_declare_it(client: Client) -> None:
+    """A tool is a step, in which no wait is possible, so the error must name the way out."""
     agent = Agent(model(("nap", 1)), name="a", deps_type=Context, capabilities=[CoordqDurability()])
 
     @agent.tool

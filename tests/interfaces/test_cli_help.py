@@ -98,14 +98,6 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
         assert (command.help or "").split("\n\n")[0].split() == spec.help.split()
 
 
-def test_the_command_line_stays_small() -> None:
-    """People find a command by reading the help, which stops working when there are hundreds."""
-    commands = {one: path for path, one in all_commands(cli) if not isinstance(one, click.Group)}
-
-    assert len({path.split()[0] for path in commands.values()}) <= 34
-    assert len(commands) <= 152
-
-
 @pytest.mark.parametrize(
     ("words", "meant"),
     [

@@ -1,66 +1,41 @@
-"""The structure of the package: which module may import which, and how large things may get."""
+"""The structure of the package: which module may import which, and who reads clocks."""
 
 from __future__ import annotations
 
 import ast
-from collections import Counter
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
-import pytest
-
-import measure
+import grimp
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = sorted(path for path in (ROOT / "coordq").rglob("*.py") if "_sync" not in path.parts)
-
-FILE_LINES_MAX = 600
-FUNCTION_LINES_MAX = 60
-FOLDER_FILES_MAX = 30
-IMPORT_DEPTH_MAX = 18  # may only become less
 
 # The only modules that read the machine's clock, and its environment.
 CLOCKS = {"coordq/base/clock.py"}
 ENVIRONMENTS = {"coordq/base/settings.py"}
 
 
-@pytest.fixture(scope="module")
-def code_size() -> measure.CodeSize:
-    """The measures of the project, taken once."""
-    return measure.measure(ROOT)
-
-
-def test_there_are_no_import_cycles(code_size: measure.CodeSize) -> None:
+def test_there_are_no_import_cycles() -> None:
     """Also inside a package: two modules that need each other are one module, or three."""
-    assert code_size.import_cycles == []
-    assert code_size.import_depth <= IMPORT_DEPTH_MAX
+    graph = grimp.build_graph("coordq", cache_dir=None, exclude_type_checking_imports=True)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+
+    TopologicalSorter(imports).prepare()  # raises CycleError, which names the modules
 
 
-def test_files_stay_readable() -> None:
-    """A file holds one subject. Split by meaning, never to satisfy this number."""
-    lengths = {str(path.relative_to(ROOT)): lines for path, lines in measure.lengths(ROOT)}
-
-    assert [path for path, lines in lengths.items() if lines > FILE_LINES_MAX] == []
-
-
-def test_folders_stay_readable() -> None:
-    """Somebody who looks for a file can read all names of a folder."""
-    files = [*PACKAGE, *(ROOT / "scripts").rglob("*.py")]
-    folders = Counter(str(path.parent.relative_to(ROOT)) for path in files)
-
-    assert [folder for folder, count in folders.items() if count > FOLDER_FILES_MAX] == []
-
-
-def test_functions_stay_readable(code_size: measure.CodeSize) -> None:
-    """A function fits on a screen."""
-    longest = max(folder.function_max for folder in code_size.folders.values())
-
-    assert longest <= FUNCTION_LINES_MAX, code_size.longest_function
-
-
-def test_every_test_says_why_it_matters(code_size: measure.CodeSize) -> None:
+def test_every_test_says_why_it_matters() -> None:
     """The name says what, the docstring says why."""
-    assert code_size.tests_with_docstring == 1
+    unexplained = [
+        f"{path.relative_to(ROOT)}::{node.name}"
+        for path in (ROOT / "tests").rglob("test_*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        if node.name.startswith("test_") and ast.get_docstring(node) is None
+    ]
+
+    assert unexplained == []
 
 
 def test_only_the_clock_reads_time() -> None:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 PROGRAMS = (
-    *("bench.py", "check_install.py", "generate_sync_client.py", "measure.py"),
+    *("bench.py", "check_install.py", "generate_sync_client.py"),
     *(f"run.py {name}" for name in run.PROGRAMS),
 )
 
@@ -27,8 +27,6 @@ PROGRAMS = (
 def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
     """--help may be the only documentation that a user finds."""
     file, *words = name.split()
-    if file == "measure.py":
-        pytest.importorskip("grimp")
     output = subprocess.run(
         [sys.executable, SCRIPTS / file, *words, "--help"],
         cwd=tmp_path,

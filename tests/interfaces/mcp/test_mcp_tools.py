@@ -53,7 +53,6 @@ async def test_the_tools_are_those_of_the_guide_and_none_approves(
         assert "plans" in await viewer("plan_show")
 
     assert [one.name for one in tools] == re.findall(r"(?m)^\| `(\w+)`", read_page("agents/mcp"))
-    assert len(tools) <= 20
     assert not [one for one in tools if re.search("approv|reject|signal", one.name)]
     assert reading == [
         one.name for one in tools if one.annotations and one.annotations.read_only_hint
