@@ -38,7 +38,8 @@ class InProcessWorker:
 
     Args:
         client: The worker uses the same Redis, namespace and store, with connections of its own.
-        queues: In this order. By default `default` and the queues that the tasks name.
+        queues: Served strictly in this order. Otherwise `default` and the queues that the tasks
+            name take turns.
         concurrency: How many tasks run at once. Defaults to 16.
         drain_timeout: Seconds for which running tasks may go on when the block ends. Defaults to 5.
 
@@ -64,7 +65,9 @@ class InProcessWorker:
             url=client.engine.address.url,
             namespace=client.namespace,
             consensus=client.consensus_url,
-            queues=tuple((one, 1) for one in ([queues] if isinstance(queues, str) else queues)),
+            queues=tuple(
+                (name, None) for name in ([queues] if isinstance(queues, str) else queues)
+            ),
             concurrency=concurrency,
             drain_timeout_s=drain_timeout,
             lease_s=LEASE_S,

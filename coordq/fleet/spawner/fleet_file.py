@@ -141,7 +141,7 @@ class GroupConfig(Table):
     targets: Targets
     """Files, folders or modules with tasks, as for `coordq worker`."""
     queues: Queues = ()
-    """Pairs of name and weight. By default the queues that the tasks name."""
+    """In strict order, or with weights. By default the queues that the tasks name take turns."""
     workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
     """A fixed size; None when the group scales between `min` and `max`."""
     min: Annotated[int, whole(0, WORKERS_MAX)] | None = None

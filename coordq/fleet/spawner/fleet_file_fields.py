@@ -105,7 +105,7 @@ def _targets(value: Any) -> tuple[str, ...]:
     return tuple(items)
 
 
-def _queues(value: Any) -> tuple[tuple[str, int], ...]:
+def _queues(value: Any) -> tuple[tuple[str, int | None], ...]:
     expected = 'write a list of queues, each perhaps with a weight, such as ["mail:3", "default"]'
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list) or not all(isinstance(item, str) for item in items):
@@ -113,14 +113,14 @@ def _queues(value: Any) -> tuple[tuple[str, int], ...]:
     return tuple(_queue(item.strip(), expected) for item in items)
 
 
-def _queue(text: str, expected: str) -> tuple[str, int]:
+def _queue(text: str, expected: str) -> tuple[str, int | None]:
     name, colon, weight = text.rpartition(":")
     if not colon:
-        name, weight = text, "1"
-    if not re.fullmatch(r"[1-9][0-9]{0,2}|1000", weight, re.ASCII):
+        name = text
+    elif not re.fullmatch(r"[1-9][0-9]{0,2}|1000", weight, re.ASCII):
         raise ValueError(f"the weight in {text!r} is not from 1 to 1000; {expected}")
     try:
-        return check_name("queue", name), int(weight)
+        return check_name("queue", name), int(weight) if colon else None
     except InvalidInput as error:
         raise ValueError(f"{error} Or {expected}") from error
 
@@ -165,6 +165,6 @@ FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(val
 Name = Annotated[str, PlainValidator(lambda value: check_short_name("name", value))]
 Namespace = Annotated[str, PlainValidator(lambda value: check_name("namespace", value))]
 Targets = Annotated[tuple[str, ...], PlainValidator(_targets)]
-Queues = Annotated[tuple[tuple[str, int], ...], PlainValidator(_queues)]
+Queues = Annotated[tuple[tuple[str, int | None], ...], PlainValidator(_queues)]
 Pairs = Annotated[dict[str, str], PlainValidator(_pairs)]
 Environment = Annotated[dict[str, str], PlainValidator(_environment)]

@@ -17,6 +17,7 @@ from coordq.fleet.spawner.fleet_file import (
     SupervisorConfig,
 )
 from coordq.work.process.logs import Format
+from coordq.work.worker.settings import format_queues
 
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor has no tasks to finish, it only hands over."""
@@ -82,7 +83,7 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         *_flag("processes", group.processes),
         *_flag("concurrency", group.concurrency),
         *_flag("threads", group.threads),
-        *_flag("queues", ",".join(f"{queue}:{weight}" for queue, weight in group.queues)),
+        *_flag("queues", format_queues(group.queues)),
         *_flag("zone", group.zone or fleet.zone),
         *_gossip_flags(fleet),
         *_flag("heartbeat-interval", group.heartbeat_interval),

@@ -86,15 +86,15 @@ def _pair(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _queues(text: str) -> tuple[tuple[str, int], ...]:
-    """Queues with weights, such as a,b:3, as (name, weight) pairs; the default weight is 1."""
+def _queues(text: str) -> tuple[tuple[str, int | None], ...]:
+    """Queues with weights, such as a,b:3, as (name, weight) pairs; a missing weight is None."""
     return tuple(_queue(part) for part in text.split(",") if part.strip())
 
 
-def _queue(text: str) -> tuple[str, int]:
+def _queue(text: str) -> tuple[str, int | None]:
     name, colon, weight = text.strip().rpartition(":")
     if not colon:
-        return text.strip(), 1
+        return text.strip(), None
     if not (weight.isascii() and weight.isdecimal() and len(weight) <= WEIGHT_DIGITS_MAX):
         raise click.BadParameter(f"{text!r}: the weight after the colon must be a whole number.")
     return name, int(weight)

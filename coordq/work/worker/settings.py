@@ -21,6 +21,9 @@ CLAIMANTS: Final = "abc"
 """A child claims under three names, `<worker>/<child>.<generation>:<a, b or c>`: see
 `work/worker/executor/task_consumer.py`."""
 
+WeightedQueues = tuple[tuple[str, int | None], ...]
+"""The name of each queue with its weight, or None if it was given without one."""
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
@@ -39,10 +42,11 @@ class WorkerSettings:
     """How many tasks a child holds at once; 1 or 2 for handlers that compute rather than wait."""
     threads: int = 0
     """How many sync handlers a child runs at once; 0 for as many as `concurrency`."""
-    queues: tuple[tuple[str, int], ...] = ()
-    """(name, weight). With equal weights the queues are served strictly in this order; else each
-    claim draws an order in which a queue comes first in proportion to its weight. Empty: `default`
-    and the queues that the tasks name."""
+    queues: WeightedQueues = ()
+    """If none has a weight, they are served strictly in this order. With equal weights they take
+    turns. Otherwise a queue comes first in a share of the claims that is proportional to its
+    weight, and a missing weight is 1. If this is empty, `default` and the queues that the tasks
+    name take turns."""
     name: str = ""
     """Shown in lists; a suffix makes it unique. Empty for the host's name."""
     zone: str = ""
@@ -107,7 +111,8 @@ class WorkerSettings:
         check_range("max_rss_mb", self.max_rss_mb, 0, 2**53)
         for queue, weight in self.queues:
             check_name("queue", queue)
-            check_range(f"the weight of {queue}", weight, 1, 1000)
+            if weight is not None:
+                check_range(f"the weight of {queue}", weight, 1, 1000)
         if self.zone:
             check_name("zone", self.zone)
         if self.name:
@@ -137,10 +142,15 @@ class WorkerSettings:
     @classmethod
     def from_dict(cls, facts: dict[str, Any]) -> WorkerSettings:
         """The inverse of `to_dict`, also after a passage through JSON."""
-        queues = tuple((str(name), int(weight)) for name, weight in facts["queues"])
+        queues = tuple((name, weight) for name, weight in facts["queues"])
         lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
         rq = RQSettings.from_dict(facts["rq"]) if facts.get("rq") else None
         return cls(**{**facts, **lists, "queues": queues, "rq": rq})
+
+
+def format_queues(queues: WeightedQueues) -> str:
+    """The value of `--queues` for these queues, such as "mail:3,default"."""
+    return ",".join(name if weight is None else f"{name}:{weight}" for name, weight in queues)
 
 
 def claimant_names(child: str) -> list[str]:

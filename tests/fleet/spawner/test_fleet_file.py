@@ -78,7 +78,7 @@ def test_all_keys_are_read() -> None:
     assert fleet.has_supervisor
     assert fleet.supervisor is not None
     assert (fleet.supervisor.lease, fleet.supervisor.audit_every) == (3, 60)
-    assert mail.queues == (("urgent", 3), ("mail", 1))
+    assert mail.queues == (("urgent", 3), ("mail", None))
     assert (mail.autoscales, mail.min_workers, mail.max) == (True, 0, 8)
     assert (mail.heartbeat_interval, mail.lease, mail.start_timeout) == (0.5, 2, 90)
     assert (mail.limits.max_rss, mail.limits.drain_timeout) == (512.5, 60)

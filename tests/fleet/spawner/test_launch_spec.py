@@ -71,7 +71,7 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
     assert parsed_options(mail) == parsed_options(mail) | {
         "targets": ("./workers", "-odd"),
         "name": "shop.mail.1",
-        "queues": (("urgent", 3), ("mail", 1)),
+        "queues": (("urgent", 3), ("mail", None)),
         "processes": 2,
         "concurrency": 4,
         "threads": 2,

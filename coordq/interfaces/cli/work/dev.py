@@ -30,6 +30,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import QUEUES
 from coordq.interfaces.cli.shared_options import worker_targets
 from coordq.interfaces.cli.views.table import on_terminal, print_text
+from coordq.work.worker.settings import WeightedQueues, format_queues
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -45,14 +46,14 @@ UPDATE_EVERY_S: Final = 1.0
     type=click.IntRange(1, 64),
     default=1,
 )
-@option("--queues -q", "Queues with weights. Default: all queues.", type=QUEUES, default=())
+@option("--queues -q", "As for `coordq worker`. Default: all queues.", type=QUEUES, default=())
 @consensus_option
 def dev_command(
     cli: GlobalOptions,
     *,
     targets: tuple[str, ...],
     processes: int,
-    queues: tuple[tuple[str, int], ...],
+    queues: WeightedQueues,
 ) -> None:
     """Run Redis, a supervisor and a worker for development, with a live view.
 
@@ -99,12 +100,12 @@ def _interrupt(number: int, _frame: object) -> None:
 
 
 def _worker_command(
-    targets: tuple[str, ...], *, processes: int, queues: tuple[tuple[str, int], ...]
+    targets: tuple[str, ...], *, processes: int, queues: WeightedQueues
 ) -> list[str]:
     command = ["worker", *targets, "--reload"]
     command += ["--processes", str(processes), "--drain-timeout", f"{DRAIN_S:g}s"]
     if queues:
-        command += ["--queues", ",".join(f"{name}:{weight}" for name, weight in queues)]
+        command += ["--queues", format_queues(queues)]
     return command
 
 

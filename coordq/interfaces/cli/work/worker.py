@@ -44,7 +44,8 @@ _FIELDS: Final = {
 @option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)
 @option(
     "--queues -q",
-    "Queues with weights, such as a,b:3. Default: all queues that the targets use.",
+    "Queues in strict order (a,b), or with weights (a:3,b:1). By default, all queues that the "
+    "targets use take turns.",
     type=QUEUES,
     default=(),
 )

@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 from coordq.engine import keys
-from coordq.work.tasks.calls.claim import can_serve, join_routes
+from coordq.work.tasks.calls.claim import Claim, can_serve, join_routes
+from coordq.work.worker.settings import WeightedQueues
 
 DEFAULT_QUEUE: Final = "default"
 ANY_ROUTE: Final = "*"
@@ -27,24 +29,33 @@ class AgentCapabilities:
 
 
 class ClaimFilter:
-    """What one child claims on one shard. rng: draws the order of weighted queues.
+    """What one child claims on one shard.
 
-    code_version: it also takes the tasks that are rerouted to this version.
+    Args:
+        queues: See `WorkerSettings.queues` for how their weights decide the order.
+        rng: Draws the order of queues that have weights.
+        code_version: It also takes the tasks that are rerouted to this version.
     """
 
     def __init__(
         self,
         agents: Sequence[AgentCapabilities],
-        queues: Sequence[tuple[str, int]],
+        queues: WeightedQueues,
         *,
         rng: random.Random,
         code_version: str = "",
     ) -> None:
         self._agents = tuple(agents)
-        self.weights = dict(queues)
-        self._places = {name: place for place, name in enumerate(self.weights)}
-        self._strict = len({weight for _, weight in queues}) < 2  # noqa: PLR2004 - all the same
-        self._fixed_order = " ".join(name for name, _ in queues)
+        self.weights = {name: weight or 1 for name, weight in queues}
+        is_strict = len(queues) == 1 or all(weight is None for _, weight in queues)
+        self._draws_order = len(set(self.weights.values())) > 1
+        self._takes_turns = not is_strict and not self._draws_order
+        names = list(self.weights)
+        if self._takes_turns:
+            rng.shuffle(names)  # or children that live for one task would all serve the same queue
+        self._next_place = count()
+        self._places = {name: next(self._next_place) for name in names}
+        """The queues in their current order, each with a number by which to sort some of them."""
         self._rng = rng
         self._tasks = sorted({name for agent in agents for name in agent.names})
         if code_version:
@@ -54,14 +65,23 @@ class ClaimFilter:
     @property
     def queue_order(self) -> str:
         """The queues in order of preference, for one claim."""
-        return self._fixed_order if self._strict else " ".join(self.order(self.weights))
+        return " ".join(self.order(self.weights) if self._draws_order else self._places)
 
     def order(self, queues: Iterable[str]) -> list[str]:
         """Some of the queues, in order of preference."""
-        if self._strict:
+        if not self._draws_order:
             return sorted(queues, key=self._places.__getitem__)
         # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
         return sorted(queues, key=lambda name: -(self._rng.random() ** (1 / self.weights[name])))
+
+    def end_turn(self, claims: Iterable[Claim]) -> None:
+        """Move the queues that have just been served behind the others, if queues take turns."""
+        if not self._takes_turns:
+            return
+        for queue in dict.fromkeys(claim.queue for claim in claims):
+            if queue in self._places:  # a task whose record cannot be read has no queue
+                del self._places[queue]
+                self._places[queue] = next(self._next_place)
 
     def update_routes(self, routes: Iterable[str], *, version: int) -> None:
         """Take over the routes with requirements that exist on the shard."""
@@ -96,10 +116,8 @@ class ClaimFilter:
         ]
 
 
-def served_queues(
-    wanted: Sequence[tuple[str, int]], named: Iterable[str]
-) -> tuple[tuple[str, int], ...]:
+def served_queues(wanted: WeightedQueues, named: Iterable[str]) -> WeightedQueues:
     """The queues to serve: the wanted ones, else `default` and those that the tasks name."""
     if wanted:
-        return tuple(wanted)
+        return wanted
     return tuple((name, 1) for name in sorted({DEFAULT_QUEUE, *named}))

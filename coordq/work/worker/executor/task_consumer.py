@@ -471,6 +471,7 @@ class TaskConsumer:
         self._schedule_claim(claimed.next_due_ms)
         amount = len(claimed.claims)
         if amount:
+            self._claim_filter.end_turn(claimed.claims)
             runner.count_waits(claimed)
             self._slots.update_waiters()
             self._context.on_start()

@@ -13,13 +13,16 @@ WRITER = AgentCapabilities(frozenset({"write"}), "", frozenset())
 ROOT = keys.root("ns", 0)
 
 
-def claim_filter(*queues: tuple[str, int]) -> ClaimFilter:
+def claim_filter(*queues: tuple[str, int | None]) -> ClaimFilter:
     return ClaimFilter([READER, WRITER], queues or (("default", 1),), rng=random.Random(7))
 
 
-def test_queues_with_equal_weights_keep_their_order() -> None:
-    """`--queues a,b` always serves a first."""
-    assert {claim_filter(("a", 1), ("b", 1)).queue_order for _ in range(20)} == {"a b"}
+def test_new_children_begin_with_different_queues() -> None:
+    """With `--max-tasks-per-child 1`, every claim is the first one of its child."""
+    queues = (("a", 1), ("b", 1))
+    children = [ClaimFilter([READER], queues, rng=random.Random(seed)) for seed in range(20)]
+
+    assert {child.queue_order for child in children} == {"a b", "b a"}
 
 
 def test_weights_decide_how_often_a_queue_is_first() -> None:
@@ -61,4 +64,4 @@ def test_worker_waits_for_the_wakeup_keys_of_all_its_queues_and_routes() -> None
 def test_queues_default_to_those_of_the_tasks() -> None:
     """A task that is defined with queue="mail" is served without `--queues mail`."""
     assert served_queues((), ["mail", "default", "mail"]) == (("default", 1), ("mail", 1))
-    assert served_queues([("only", 2)], ["mail"]) == (("only", 2),)
+    assert served_queues((("only", 2),), ["mail"]) == (("only", 2),)
