@@ -37,7 +37,7 @@ def failures(shell: Shell, *words: str) -> dict[str, str]:
     result = shell("fleet", "check", "--json", *PATIENT, *words)
     report = json.loads(result.stdout)
     names = [one["check"] for one in report["checks"]]
-    assert names == ["topology", "agents", "latency", "deadlocks", "size"]
+    assert names == ["writable", "topology", "agents", "latency", "deadlocks", "size"]
     assert result.exit_code == (0 if report["ok"] else 1)
     return {one["check"]: one["message"] for one in report["checks"] if not one["ok"]}
 
@@ -50,7 +50,7 @@ def test_a_working_fleet_passes(fleet: Client, shell: Shell) -> None:
     result = shell("fleet", "check", "--agents", "2", *PATIENT)
 
     assert result.exit_code == 0
-    assert [line.split()[0] for line in result.stdout.splitlines()] == ["ok"] * 5
+    assert [line.split()[0] for line in result.stdout.splitlines()] == ["ok"] * 6
     assert [one.name for one in fleet.bus.groups()] == [one.name for one in groups]
 
 
@@ -58,6 +58,13 @@ def test_each_check_fails_alone(fleet: Client, shell: Shell) -> None:
     """The message says what is wrong."""
     assert failures(shell, "--agents", "3") == {"size": "2 agents online, 3 expected"}
     assert list(failures(shell, "--max-latency", "0s")) == ["latency"]
+
+    fleet.fleet.set_read_only(on=True, reason="moving", by="ada")
+    assert failures(shell) == {
+        "writable": "an operator, ada, has made the fleet read-only (moving); "
+        "run `coordq fleet read-only off`"
+    }
+    fleet.fleet.set_read_only(on=False)
 
     fleet.topology.set("mesh", ["ann", "bob", "eve"])
     assert failures(shell) == {"topology": "members that are not registered: eve"}

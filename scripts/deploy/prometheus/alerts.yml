@@ -172,6 +172,15 @@ groups:
           summary: "No supervisor leads the fleet."
           runbook: docs/production/troubleshooting.md#there-is-no-leader
 
+      - alert: CoordqReadOnly
+        expr: |-
+          max by (namespace) (coordq_read_only) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The fleet is read-only, so no task is enqueued or started."
+          runbook: docs/production/troubleshooting.md#the-fleet-is-read-only
+
       - alert: CoordqNoWorkers
         expr: |-
           max by (namespace) (coordq_workers{state="running"}) == 0

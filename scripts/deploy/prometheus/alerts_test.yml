@@ -354,3 +354,18 @@ tests:
             exp_annotations:
               summary: 1 processes cannot reach Redis.
               runbook: docs/production/troubleshooting.md#redis-is-unreachable
+
+  - name: CoordqReadOnly
+    interval: 1m
+    input_series:
+      - { series: 'coordq_read_only{namespace="bad",instance="minority"}', values: 0 1x10 }
+      - { series: 'coordq_read_only{namespace="bad",instance="majority"}', values: 0x11 }
+      - { series: 'coordq_read_only{namespace="good"}', values: 0x4 1 0x5 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: CoordqReadOnly
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: critical }
+            exp_annotations:
+              summary: The fleet is read-only, so no task is enqueued or started.
+              runbook: docs/production/troubleshooting.md#the-fleet-is-read-only

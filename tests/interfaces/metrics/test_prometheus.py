@@ -308,6 +308,13 @@ def test_a_run_blocks_its_schedule(fleet: WatchedFleet) -> None:
     fleet.client.schedules.delete("blocked")
 
 
+def test_the_fleet_becomes_read_only(fleet: WatchedFleet) -> None:
+    """An operator who forgets to end the mode is reminded too."""
+    with fleet.raises_alert("CoordqReadOnly"):
+        fleet.client.fleet.set_read_only(on=True)
+    fleet.client.fleet.set_read_only(on=False)
+
+
 def test_all_workers_end(fleet: WatchedFleet) -> None:
     """A task is ready since an earlier test."""
     with fleet.raises_alert("CoordqNoWorkers"):

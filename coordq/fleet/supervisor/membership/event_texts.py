@@ -119,9 +119,9 @@ def straggler(name: str, zone: str) -> LeaderEvent:
 
 
 def forgotten(member: Member, now_ms: int) -> LeaderEvent:
-    """A dead worker no longer counts as a member."""
-    dead = format_duration(now_ms - member.since_ms)
-    return "worker-forgotten", member.name, f"dead for {dead} and not replaced"
+    """A silent worker no longer counts as a member."""
+    lasted = format_duration(now_ms - member.since_ms)
+    return "worker-forgotten", member.name, f"{member.health} for {lasted} and not replaced"
 
 
 def reachable(quorum: QuorumStatus) -> str:
@@ -130,9 +130,12 @@ def reachable(quorum: QuorumStatus) -> str:
     return f"{quorum.reachable} of {quorum.known} {kind} workers can be reached"
 
 
-def minority(quorum: QuorumStatus) -> str:
+def minority(quorum: QuorumStatus, *, replicas_missing: bool) -> str:
     """Why the fleet is read-only."""
+    evidence = f"{reachable(quorum)}, fewer than the majority of {quorum.majority}"
+    if replicas_missing:
+        evidence += ", and Redis has lost a replica"
     return (
-        f"{reachable(quorum)}, fewer than the majority of {quorum.majority}. The others may be "
-        "working on the other side of a partition, so no task is accepted or started"
+        f"{evidence}. The others may be working on the other side of a partition, so no task is "
+        "accepted or started"
     )

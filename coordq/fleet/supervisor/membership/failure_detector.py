@@ -44,6 +44,10 @@ if TYPE_CHECKING:
 
 FORGET_AFTER_MS: Final = 60_000
 """How long a crashed worker stays a member, unless it is replaced or forgotten."""
+FORGET_SILENT_AFTER_MS: Final = 600_000
+"""How long a worker that went silent together with its zone stays a member."""
+REPLICA_MARGIN_MS: Final = 3000
+"""How much later than the replicas the workers may be cut off by the same partition."""
 _JUDGED_BY_GOSSIP: Final = (WorkerHealth.CUT_OFF, WorkerHealth.DEAD)
 
 
@@ -81,6 +85,8 @@ class FailureDetector:
         self._on_minority = on_minority
         self._unknown_workers: dict[str, int] = {}
         self._other_server = False
+        self._replicas: tuple[int, ...] = ()
+        self._replicas_changed_ms = 0
 
     # -- stored state ------------------------------------------------------------------------------
 
@@ -89,16 +95,25 @@ class FailureDetector:
         for name in self.workers.recall(members, names):
             self._remove_from_partitions(name)
 
-    def set_server(self, run_id: str, *, replicated: bool) -> None:
-        """Note which Redis answers, and whether it has replicas.
-
-        A primary that is cut off from its replicas reports none, so what counts is whether it had
-        some when the fleet was complete.
-        """
+    def set_server(self, run_id: str) -> None:
+        """Note which Redis answers."""
         self._other_server = bool(self.state.server) and self.state.server != run_id
         self.state.server = run_id
-        if replicated or not (self.state.partitions or self.state.read_only):
-            self.state.replicated = replicated
+
+    def set_replicas(self, replicas: tuple[int, ...], now_ms: int) -> None:
+        """Note how many replicas acknowledge each primary."""
+        if replicas != self._replicas:
+            self._replicas = replicas
+            self._replicas_changed_ms = now_ms
+        if len(replicas) != len(self.state.replicas) or not any(self.state.replicas):
+            # A fleet that has never been complete with replicas needs their protection too.
+            self.state.replicas = replicas
+
+    @property
+    def replicas_missing(self) -> bool:
+        """Whether a primary has fewer replicas than when the fleet was last complete."""
+        counts = zip(self._replicas, self.state.replicas, strict=False)
+        return any(now < before for now, before in counts)
 
     # -- one round ---------------------------------------------------------------------------------
 
@@ -124,7 +139,7 @@ class FailureDetector:
         self._judge_silences(snapshot.now_ms, found)
         self._apply_gossip(snapshot.now_ms, found)
         self._heal_partitions(snapshot.now_ms, found)
-        self._forget_crashed(snapshot.now_ms, found)
+        self._forget_silent(snapshot.now_ms, found)
         self._update_read_only(snapshot, found)
         return found
 
@@ -401,16 +416,35 @@ class FailureDetector:
         names = [name for name in (*partition.missing, *partition.returned) if name in members]
         return max((members[name].member.beat_ms for name in names), default=DEFAULT_BEAT_MS)
 
-    def _forget_crashed(self, now_ms: int, found: DetectorResult) -> None:
+    def _forget_silent(self, now_ms: int, found: DetectorResult) -> None:
+        if self.replicas_missing:
+            return  # forgetting the other side of a partition would make a minority a majority
         for name, worker in list(self.workers.members.items()):
-            expired = now_ms - worker.member.since_ms >= FORGET_AFTER_MS
-            if worker.member.health is WorkerHealth.DEAD and expired:
-                if self._is_in_partition(worker.member):
-                    continue  # only gossip calls it dead: that must not make a minority a majority
+            if self._can_forget(worker, now_ms):
                 self._remove(name)
                 found.events.append(event_texts.forgotten(worker.member, now_ms))
 
+    def _can_forget(self, worker: TrackedWorker, now_ms: int) -> bool:
+        member = worker.member
+        if member.health.reachable or now_ms - member.since_ms < FORGET_AFTER_MS:
+            return False
+        if member.health is WorkerHealth.DEAD and not self._is_in_partition(member):
+            return True
+        if self._gossip.is_alive(member.name):
+            return False
+        return now_ms - worker.last_seen_ms >= FORGET_SILENT_AFTER_MS
+
     # -- read-only mode ----------------------------------------------------------------------------
+
+    def _remember_replicas(self) -> None:
+        """Take the replicas that a complete fleet has as the normal number."""
+        if self.replicas_missing:
+            # The fleet still looks complete in the first seconds of a partition. Only later
+            # heartbeats show that the workers have not gone with the replicas.
+            proof_ms = self._replicas_changed_ms + REPLICA_MARGIN_MS
+            if any(worker.last_seen_ms < proof_ms for worker in self.workers.reachable):
+                return
+        self.state.replicas = self._replicas
 
     def _update_read_only(self, snapshot: FleetSnapshot, found: DetectorResult) -> None:
         standing = quorum_status(
@@ -419,18 +453,24 @@ class FailureDetector:
         )
         found.quorum = standing
         found.complete = not standing.minority and not self.state.partitions
-        stop = must_stop(standing, self._on_minority, replicated=self.state.replicated)
+        if found.complete:
+            self._remember_replicas()
+        stop = must_stop(standing, self._on_minority, replicas_missing=self.replicas_missing)
         stop = stop and not snapshot.policy.writable
         if stop is self.state.read_only:
             return
         self.state.read_only = stop
         if stop:
-            found.events.append(("read-only", "fleet", event_texts.minority(standing)))
-        else:
+            why = event_texts.minority(standing, replicas_missing=self.replicas_missing)
+            found.events.append(("read-only", "fleet", why))
+            return
+        if snapshot.policy.writable:
             why = "set by the operator"
-            if not snapshot.policy.writable:
-                why = event_texts.reachable(standing)
-            found.events.append(("writable", "fleet", f"tasks are accepted again: {why}"))
+        elif standing.minority and not self.replicas_missing:
+            why = "Redis has all its replicas"
+        else:
+            why = event_texts.reachable(standing)
+        found.events.append(("writable", "fleet", f"tasks are accepted again: {why}"))
 
     # -- storing changes ---------------------------------------------------------------------------
 

@@ -52,7 +52,7 @@ class Partition:
     returned_ms: int = 0
     """When the last worker returned."""
     crashed: list[str] = field(default_factory=list)
-    """Workers that crashed meanwhile, or that an operator has forgotten."""
+    """Workers that crashed meanwhile, or that were forgotten."""
     counters: CounterSnapshot | None = None
     """The counters when the partition was detected."""
 
@@ -161,8 +161,8 @@ class DetectorState:
     """By zone."""
     read_only: bool = False
     """Whether a leader has made the fleet read-only."""
-    replicated: bool = False
-    """Whether Redis had replicas when the fleet was last complete."""
+    replicas: tuple[int, ...] = ()
+    """How many replicas acknowledged each primary when the fleet was last complete."""
     server: str = ""
     """The run id of the Redis that answered last."""
 
@@ -171,7 +171,7 @@ class DetectorState:
         facts = {
             "partitions": [partition.to_json() for partition in self.partitions.values()],
             "stopped": self.read_only,
-            "replicated": self.replicated,
+            "replicas": self.replicas,
             "server": self.server,
         }
         return json.dumps(facts, separators=(",", ":"), sort_keys=True)
@@ -185,7 +185,7 @@ def read_detector_state(text: bytes) -> DetectorState:
         return DetectorState(
             {partition.zone: partition for partition in partitions},
             read_only=bool(facts.get("stopped")),
-            replicated=bool(facts.get("replicated")),
+            replicas=tuple(int(count) for count in facts.get("replicas", ())),
             server=str(facts.get("server", "")),
         )
     except READ_ERRORS:

@@ -71,13 +71,13 @@ class QuorumStatus:
         }
 
 
-def must_stop(status: QuorumStatus, on_minority: OnMinority, *, replicated: bool) -> bool:
+def must_stop(status: QuorumStatus, on_minority: OnMinority, *, replicas_missing: bool) -> bool:
     """Whether the fleet must become read-only.
 
-    replicated: whether Redis has replicas. Without replicas there is only one Redis, and refusing
-    tasks would protect nothing. With replicas most of the fleet may be working on another one that
-    was promoted on their side.
+    replicas_missing: whether Redis has lost replicas since the fleet was last complete. Most of the
+    fleet may then be working on one that was promoted. Otherwise there is no second primary, and
+    refusing tasks would protect nothing.
     """
     if on_minority == "continue" or not status.minority:
         return False
-    return on_minority == "read-only" or replicated
+    return on_minority == "read-only" or replicas_missing

@@ -34,6 +34,7 @@ from coordq.fleet.supervisor.membership.partition import (
     Partition,
     read_detector_state,
 )
+from coordq.fleet.supervisor.membership.replicas import count_replicas
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.process.gossip import ProcessGossip
 from coordq.work.tasks.calls import read_only
@@ -50,6 +51,11 @@ AT_ONCE: Final = 500
 CHANGES_PAGE: Final = 100
 SERVER_S: Final = 30.0
 """How often it checks which Redis server this is, besides after each gap."""
+REPLICAS_S: Final = 1.0
+"""How often it counts the replicas."""
+SLOW_COUNT_S: Final = 0.2
+SLOW_REPLICAS_S: Final = 4.0
+"""How often it does so if a count takes longer than SLOW_COUNT_S, since that delays the round."""
 GAP_MS: Final = 1000
 AGAIN_S: Final = 0.01
 RETRY_S: Final = 0.2
@@ -91,6 +97,7 @@ class WorkerMonitor(LeaderService):
         """Events that Redis has not taken yet."""
         self._healed: list[Partition] = []
         self._server_at = self._stopped_at = float("-inf")
+        self._count_replicas_at = float("-inf")
 
     def reset(self, term: LeadershipTerm) -> None:
         """Forget what an earlier term knew: the member list is newer."""
@@ -114,6 +121,7 @@ class WorkerMonitor(LeaderService):
             self.counts["unanswered"] += 1
             return RETRY_S  # soon: the effects of an outage show best right after it
         await self._ask_server(term, detector, snapshot)
+        await self._count_replicas(term, detector, snapshot)
         heard = self._gossip.events(from_start=self._detector is None) if self._gossip else []
         found = detector.update(
             snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms, gossip=heard
@@ -145,18 +153,24 @@ class WorkerMonitor(LeaderService):
     async def _ask_server(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
     ) -> None:
-        """Find out which Redis server answers, and whether it has replicas."""
+        """Find out which Redis server answers."""
         after_gap = snapshot.now_ms - snapshot.last_read_ms > GAP_MS
         if not after_gap and clock.monotonic() - self._server_at < SERVER_S:
             return
-        replicated = term.engine.address.kind == "sentinel"
-        run_id = ""
-        for shard in range(term.shards):
-            facts = schema.read_info(await term.engine.execute_if_allowed(shard, "INFO"))
-            run_id = run_id or facts.get("run_id", "")
-            replicated = replicated or facts.get("connected_slaves", "0") != "0"
-        detector.set_server(run_id, replicated=replicated)
+        facts = schema.read_info(await term.engine.execute_if_allowed(0, "INFO"))
+        detector.set_server(facts.get("run_id", ""))
         self._server_at = clock.monotonic()
+
+    async def _count_replicas(
+        self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
+    ) -> None:
+        began = clock.monotonic()
+        # A detector that was just restored has no count, and must not decide without one.
+        if detector is self._detector and began < self._count_replicas_at:
+            return
+        detector.set_replicas(await count_replicas(term.engine), snapshot.now_ms)
+        was_slow = clock.monotonic() - began > SLOW_COUNT_S
+        self._count_replicas_at = began + (SLOW_REPLICAS_S if was_slow else REPLICAS_S)
 
     # -- what follows from a round -------------------------------------------------------------
 
@@ -223,7 +237,7 @@ class WorkerMonitor(LeaderService):
         if detector.state.read_only:
             if now - self._stopped_at < read_only.TTL_MS / 1000 / ROUNDS_PER_BEAT:
                 return
-            reason = event_texts.minority(found.quorum)
+            reason = event_texts.minority(found.quorum, replicas_missing=detector.replicas_missing)
             for shard in range(term.shards):
                 call = read_only.set_read_only(shard, by=term.name, reason=reason, epoch=term.epoch)
                 await term.run(call)

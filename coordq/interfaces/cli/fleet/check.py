@@ -39,14 +39,15 @@ CheckResult = tuple[bool, str]
 def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeout: float) -> None:
     """Check that the fleet is ready for work, such as after a deploy.
 
-    The topology must be valid, all registered agents must answer, a message must arrive in time,
-    nothing may be deadlocked, and enough agents must be online. The exit code is 1 if one of these
-    checks fails.
+    The fleet must not be read-only, the topology must be valid, all registered agents must answer,
+    a message must arrive in time, nothing may be deadlocked, and enough agents must be online. The
+    exit code is 1 if one of these checks fails.
     """
     client = cli.client
     tracing.tracer = None  # or each of its messages would be a trace
     pings = client.fleet.ping(timeout)
     results = {
+        "writable": _run(partial(_check_writable, client)),
         "topology": _run(partial(_check_topology, client, pings)),
         "agents": _check_answers(pings),
         "latency": _run(partial(_check_latency, client, max_latency, timeout)),
@@ -74,6 +75,15 @@ def _run(check: Callable[[], CheckResult]) -> CheckResult:
         raise
     except CoordqError as error:
         return False, str(error)
+
+
+def _check_writable(client: Client) -> CheckResult:
+    mode = client.fleet.status().read_only
+    if mode is None:
+        return True, "the fleet is not read-only"
+    reason = f" ({mode.reason})" if mode.reason else ""
+    advice = "run `coordq fleet read-only off`" if mode.by_operator else "see `coordq fleet status`"
+    return False, f"{mode.role}, {mode.who}, has made the fleet read-only{reason}; {advice}"
 
 
 def _check_topology(client: Client, pings: tuple[AgentPing, ...]) -> CheckResult:

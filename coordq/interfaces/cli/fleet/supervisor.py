@@ -38,8 +38,8 @@ _FIELDS: Final = {
 )
 @option(
     "--on-minority",
-    "What to do when most workers are unreachable. auto: read-only if Redis has replicas; "
-    "with a consensus store, read-only without a majority of its voters.",
+    "What to do when most workers are unreachable. auto: read-only if Redis has also lost a "
+    "replica; with a consensus store, read-only without a majority of its voters.",
     choices=("auto", "read-only", "continue"),
     default="auto",
 )

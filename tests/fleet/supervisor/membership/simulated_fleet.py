@@ -68,6 +68,8 @@ class SimulatedFleet:
     found: DetectorResult = field(default_factory=DetectorResult)
     gossip: list[GossipEvent] = field(default_factory=list)
     """What the leader hears by gossip in its next round."""
+    replicas: tuple[int, ...] = (0,)
+    """How many replicas acknowledge each primary."""
     look_ms: int = 500
     redis_down: bool = False
     leader_down: bool = False
@@ -148,6 +150,7 @@ class SimulatedFleet:
             },
             policy=self.policy,
         )
+        self.detector.set_replicas(self.replicas, self.now_ms)
         self.found = self.detector.update(sight, ours=ours, gossip=self.gossip)
         self.gossip = []
         if self.found.members_changed:

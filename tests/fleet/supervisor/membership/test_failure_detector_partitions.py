@@ -92,11 +92,12 @@ def is_read_only(fleet: SimulatedFleet) -> bool:
 def fleet_in_minority(**options: object) -> SimulatedFleet:
     """A fleet of which more than half is cut off."""
     fleet = SimulatedFleet(FailureDetector(**options))  # type: ignore[arg-type]
-    fleet.detector.set_server("one", replicated=options.get("on_minority") == "auto")
+    fleet.replicas = (1,)
     fleet.add_workers(2, "a")
     cut_off = fleet.add_workers(3, "b")
     fleet.pass_time(20_000)
     fleet.kill(*cut_off)
+    fleet.replicas = (0,)
     fleet.pass_time(15_000)
     return fleet
 
@@ -116,38 +117,81 @@ def test_a_minority_becomes_read_only_and_writable_again() -> None:
     assert fleet.kinds("read-only", "writable") == ["read-only", "writable"]
 
 
-def test_a_primary_that_was_cut_off_with_its_fleet_becomes_read_only() -> None:
-    """Its replicas are on the other side: what counts is that it had some before."""
-    fleet = SimulatedFleet(FailureDetector(on_minority="auto"))
-    fleet.detector.set_server("one", replicated=True)
+@pytest.mark.parametrize("zones", ["bbb", "bcd"])
+@pytest.mark.parametrize(("before", "after"), [((1,), (0,)), ((2,), (1,)), ((1, 1), (2, 0))])
+def test_a_minority_stays_read_only_while_replicas_are_missing(
+    zones: str, before: tuple[int, ...], after: tuple[int, ...]
+) -> None:
+    """Neither time nor a new leader ends it, even if each missing worker looks like a crash."""
+    fleet = SimulatedFleet(replicas=before)
     fleet.add_workers(2, "a")
-    cut_off = fleet.add_workers(3, "b")
+    cut_off = [fleet.add_workers(1, zone)[0] for zone in zones]
     fleet.pass_time(20_000)
-    fleet.kill(*cut_off)
-    while not fleet.detector.state.partitions:
-        fleet.pass_time(50)
-    fleet.detector.set_server("one", replicated=False)
 
+    fleet.replicas = after
+    fleet.pass_time(2_000)
+    fleet.kill(*cut_off)
+    fleet.pass_time(20_000)
+    fleet.change_leader()
+    fleet.pass_time(700_000)
+
+    assert fleet.kinds("read-only", "writable", "worker-forgotten") == ["read-only"]
+    assert "Redis has lost a replica" in fleet.detail("read-only")
+
+
+def test_a_minority_is_writable_once_the_replicas_are_back() -> None:
+    """The workers need not return, since no other primary is left."""
+    fleet = fleet_in_minority()
+
+    fleet.replicas = (1,)
     fleet.pass_time(1_000)
 
-    assert fleet.detector.state.read_only
+    assert "Redis has all its replicas" in fleet.detail("writable")
 
 
-@pytest.mark.parametrize("options", ["continue", "one redis"])
-def test_a_minority_stays_writable_where_read_only_protects_nothing(options: str) -> None:
-    """The operator says so, or there is only one Redis."""
-    fleet = SimulatedFleet(
-        FailureDetector(on_minority="continue" if options == "continue" else "auto")
-    )
-    fleet.detector.set_server("one", replicated=options == "continue")
-    fleet.add_workers(2, "a")
-    cut_off = fleet.add_workers(3, "b")
+@pytest.mark.parametrize("replicas", [(0,), (1,), (1, 2)])
+def test_replacing_a_machine_leaves_the_fleet_writable(replicas: tuple[int, ...]) -> None:
+    """So does scaling in afterwards. The lost workers are forgotten after ten minutes."""
+    fleet = SimulatedFleet(replicas=replicas)
+    lost = fleet.add_workers(2, "a")
     fleet.pass_time(20_000)
-    fleet.kill(*cut_off)
-    fleet.pass_time(15_000)
+
+    fleet.kill(*lost)
+    replacements = fleet.add_workers(3, "b")
+    fleet.pass_time(60_000)
+    fleet.shut_down(replacements[0])
+    fleet.change_leader()
+    fleet.pass_time(530_000)
+    assert fleet.found.quorum.minority
+
+    fleet.pass_time(20_000)
+    assert fleet.kinds("read-only", "worker-forgotten") == ["worker-forgotten"] * 2
+    assert fleet.found.complete
+
+
+def test_a_replica_that_a_complete_fleet_has_lost_is_not_missed_later() -> None:
+    """That happens in a failover, and when an operator removes a replica."""
+    fleet = SimulatedFleet(replicas=(2,))
+    fleet.add_workers(2, "a")
+    lost = fleet.add_workers(3, "b")
+    fleet.pass_time(20_000)
+    fleet.replicas = (1,)
+    fleet.change_leader()
+    fleet.pass_time(10_000)
+
+    fleet.kill(*lost)
+    fleet.pass_time(20_000)
 
     assert fleet.found.quorum.minority
-    assert not fleet.detector.state.read_only
+    assert not fleet.kinds("read-only")
+
+
+def test_a_minority_stays_writable_if_the_operator_has_chosen_that() -> None:
+    """Some would rather lose tasks than refuse them."""
+    fleet = fleet_in_minority(on_minority="continue")
+
+    assert fleet.found.quorum.minority
+    assert not is_read_only(fleet)
 
 
 def test_an_operator_keeps_the_fleet_writable_until_it_is_complete() -> None:

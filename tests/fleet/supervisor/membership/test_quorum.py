@@ -64,7 +64,7 @@ def test_an_empty_fleet_is_no_minority() -> None:
 
 
 @pytest.mark.parametrize(
-    ("on_minority", "replicated", "stops"),
+    ("on_minority", "replicas_missing", "stops"),
     [
         ("auto", True, True),
         ("auto", False, False),
@@ -74,11 +74,11 @@ def test_an_empty_fleet_is_no_minority() -> None:
 )
 def test_a_minority_stops_where_that_protects_something(
     on_minority: str,
-    replicated: bool,  # noqa: FBT001 - a column of the table
+    replicas_missing: bool,  # noqa: FBT001 - a column of the table
     stops: bool,  # noqa: FBT001 - a column of the table
 ) -> None:
-    """With one Redis there is one state; with replicas there may be two."""
+    """Only a replica that is missing can have become a second primary."""
     policy = cast("OnMinority", on_minority)
 
-    assert must_stop(QuorumStatus(5, 2, 2), policy, replicated=replicated) is stops
-    assert not must_stop(QuorumStatus(5, 3, 2), policy, replicated=replicated)
+    assert must_stop(QuorumStatus(5, 2, 2), policy, replicas_missing=replicas_missing) is stops
+    assert not must_stop(QuorumStatus(5, 3, 2), policy, replicas_missing=replicas_missing)

@@ -1,0 +1,71 @@
+"""Counts the replicas that still follow each primary.
+
+A second primary is always a former replica. So while all replicas acknowledge this primary, missing
+workers cannot be working on another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.engine import keys, replication, schema
+from coordq.engine.redis_errors import ignore_refused_command
+from coordq.errors import ReadOnly, RedisFull, RedisUnreachable
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+
+LAG_MAX_S: Final = 3
+"""A replica acknowledges once a second. One that is cut off stays connected for a minute, so only
+its lag shows that it is gone."""
+WAIT_MS: Final = 250
+"""How long replicas may take to acknowledge a write, on a server that denies INFO."""
+ALL_REPLICAS: Final = 1000
+"""More than any server has, since WAIT stops counting at the number that it is given."""
+NODE_TIMEOUT_S: Final = 1.0
+
+_ONLINE_REPLICA: Final = re.compile(r"state=online,.*\blag=(\d+)")
+
+
+async def count_replicas(engine: AsyncEngine) -> tuple[int, ...]:
+    """Returns how many replicas acknowledge: one number, or on a Cluster one for each shard."""
+    first = await _count_on_shard(engine, 0)
+    if engine.address.kind != "cluster":
+        return (first,)
+    others = [_count_unless_silent(engine, shard) for shard in range(1, engine.shards)]
+    return (first, *await asyncio.gather(*others))
+
+
+async def _count_unless_silent(engine: AsyncEngine, shard: int) -> int:
+    """Heartbeats are read on shard 0, and another node that is down must not hold that up."""
+    try:
+        async with asyncio.timeout(NODE_TIMEOUT_S):
+            return await _count_on_shard(engine, shard)
+    except (TimeoutError, RedisUnreachable):
+        return 0
+
+
+async def _count_on_shard(engine: AsyncEngine, shard: int) -> int:
+    if engine.address.kind == "fake":
+        return 0
+    info = schema.read_info(await engine.execute_if_allowed(shard, "INFO", "replication"))
+    if info.get("connected_slaves") == "0":
+        return 0
+    if "slave0" not in info:  # a managed service may deny INFO, or leave out parts of it
+        return await _count_by_writing(engine, shard)
+    replicas = [_ONLINE_REPLICA.search(value) for value in info.values()]
+    return sum(int(replica[1]) <= LAG_MAX_S for replica in replicas if replica)
+
+
+async def _count_by_writing(engine: AsyncEngine, shard: int) -> int:
+    """Counts the replicas that acknowledge a write. Returns 0 if the server denies that too."""
+    key = keys.waited(keys.root(engine.namespace, shard))
+    # WAIT refers to the last write of its own connection.
+    async with await engine.dedicated(shard) as connection:
+        with ignore_refused_command(), suppress(ReadOnly, RedisFull):
+            await connection.execute("SET", key, "1", "PX", replication.WRITE_TTL_MS)
+            return int(await connection.execute("WAIT", ALL_REPLICAS, WAIT_MS))
+    return 0
