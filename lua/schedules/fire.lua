@@ -26,6 +26,7 @@ Returns  {"fired", id}       also when an earlier call did it
          an error DEPOSED <epoch>: a newer leader was seen; STOPPED <who and why>: the fleet is
          read-only, see lib/read_only. Nothing was changed
 
+An occurrence whose task can never fit into its queue is skipped, also with wait.
 A run by hand ignores pauses and earlier runs.
 ]]
 local requests_at, make_room = 11, nil
@@ -108,11 +109,22 @@ local function must_wait(runs, run)
   return run_slot and run_slot ~= '0' and now - tonumber(enqueued) < slot - tonumber(run_slot)
 end
 
+-- Whether the task is too large even for the empty queue. Its occurrence would stay due for ever.
+local function can_never_fit()
+  local spec = ARGV[12]
+  local args = ARGV[23]
+  local max_bytes = get_queue_settings(ARGV[13]).max_bytes
+  return max_bytes > 0 and #spec + 1 + #args > max_bytes
+end
+
 local function fire(runs)
   local live = (manual or ARGV[9] == 'queue') and {} or live_runs(runs)
   if ARGV[10] == 'all' and not manual and must_wait(runs, live[1]) then return { 'waiting', live[1].id } end
   if #live > 0 and ARGV[9] == 'skip' then return skip('run ' .. live[1].id .. ' has not ended') end
   local reply = create_tasks()
+  if reply[2] == '-' and not manual and can_never_fit() then
+    return skip('the task is larger than max_bytes of queue ' .. ARGV[13])
+  end
   if reply[2] == '-' then return queue_full_reply(ARGV[13]) end
   if reply[1] == 'full' then
     if manual then return reply end

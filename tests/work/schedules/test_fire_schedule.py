@@ -132,6 +132,17 @@ def test_an_occurrence_stays_due_while_the_queue_is_full(
     assert shard.run(schedule_client.fire_call(due)).outcome == "fired"
 
 
+def test_an_occurrence_that_can_never_fit_is_skipped(
+    schedule_client: ScheduleClient, shard: ShardClient
+) -> None:
+    """It would stay due for ever, and nothing would say why."""
+    schedule_client.add()
+    shard.set_queue_options(max_bytes=5)
+
+    assert schedule_client.fire().outcome == "skipped"
+    assert schedule_client.view().note.endswith("larger than max_bytes of queue default")
+
+
 def test_an_occurrence_may_be_skipped_when_the_queue_is_full(
     schedule_client: ScheduleClient, shard: ShardClient
 ) -> None:

@@ -16,7 +16,8 @@ from coordq.work.tasks.calls import approvals_and_signals, queries, steps
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.model import task_not_found
-from coordq.work.tasks.shards._sync.api import enqueue_one, enqueue_rest
+from coordq.work.tasks.shards._sync.api import enqueue_one, enqueue_rest, read_backlog
+from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 
 MakeCall = Callable[..., Call[EnqueueResult]]
 """Makes the call for a request, and takes `on_full`, as `enqueue.enqueue` does."""
@@ -28,7 +29,29 @@ MakeCall = Callable[..., Call[EnqueueResult]]
 def wait_for_room(
     engine: Engine, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
 ) -> EnqueueResult:
-    """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
+    """Enqueues a task as soon as its full queue has room.
+
+    Raises QueueFull after its timeout, or at once if the task can never fit.
+    """
+    _refuse_oversized(engine, [request])
+    return _retry_until_room(engine, request, make_call)
+
+
+def _refuse_oversized(engine: Engine, requests: Sequence[TaskRequest]) -> None:
+    """Raises QueueFull if one of the tasks would wait for more room than its queue has in all."""
+    backlogs: dict[str, Backlog] = {}
+    for request in requests:
+        if request.template.on_full != "wait":
+            continue
+        queue = request.template.spec.queue
+        if queue not in backlogs:
+            backlogs[queue] = read_backlog(engine, queue)
+        check_can_fit(backlogs[queue], request)
+
+
+def _retry_until_room(
+    engine: Engine, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+) -> EnqueueResult:
     if engine.shards > 1 or request.template.on_full == "shed":
         return enqueue_one(engine, request, make_call)
     deadline = monotonic() + request.template.on_full_timeout_s
@@ -44,6 +67,7 @@ def wait_for_room(
             result = engine.run(make_call(request))
             if not result.no_room:
                 return result
+            _refuse_oversized(engine, [request])  # the limit may have been lowered
 
 
 def enqueue(
@@ -67,6 +91,13 @@ def collect_results(
 
     Raises QueueFull, DuplicateTask.
     """
+    without_room = [
+        requests[at]
+        for (_, places), reply in zip(batches, replies, strict=True)
+        for at, result in zip(places, reply, strict=True)
+        if result.no_room
+    ]
+    _refuse_oversized(engine, without_room)  # before any of the others waits
     results: dict[int, EnqueueResult] = {}
     for (_, places), first_reply in zip(batches, replies, strict=True):
         reply = first_reply
@@ -76,7 +107,7 @@ def collect_results(
         for at, result in zip(places, reply, strict=True):
             results[at] = result
             if result.no_room:
-                results[at] = wait_for_room(engine, requests[at])
+                results[at] = _retry_until_room(engine, requests[at])
     for at, result in results.items():  # last, so that one refusal keeps no other task out
         if not result.created:
             enqueue_calls.check_duplicate(requests[at], result)

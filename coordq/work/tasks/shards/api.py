@@ -19,6 +19,7 @@ from coordq.work.tasks.shards.calls import (
     Backlog,
     apply_outbox,
     backlog_share,
+    check_can_fit,
     full_error,
     read_outbox,
     read_shards,
@@ -66,6 +67,7 @@ async def enqueue_one(
             elif template.on_full == "reject" or monotonic() >= deadline:
                 raise full_error(full, template.spec.queue)
             else:
+                check_can_fit(full, request)
                 await _wait(engine, request, min(deadline, monotonic() + BLOCK_S))
         result = await engine.run(make_call(request, on_full=mode))
     return result

@@ -12,7 +12,7 @@ from coordq.engine.call import Argument, Call
 from coordq.errors import QueueFull
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, read_claim_result
-from coordq.work.tasks.calls.enqueue import TaskRequest, queue_full_error
+from coordq.work.tasks.calls.enqueue import RETRY_AFTER_S, TaskRequest, queue_full_error
 
 
 class Backlog(NamedTuple):
@@ -50,6 +50,24 @@ def full_error(backlog: Backlog, queue: str) -> QueueFull:
     """Returns the error for a task that does not fit."""
     facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
     return queue_full_error((b"full", queue.encode(), *facts))
+
+
+def check_can_fit(backlog: Backlog, request: TaskRequest) -> None:
+    """Raises QueueFull for a task that is too large even for the empty queue."""
+    size = size_of(request)
+    if not backlog.max_bytes or size <= backlog.max_bytes:
+        return
+    spec = request.template.spec
+    raise QueueFull(
+        f"Task {spec.name!r} has {size:,} bytes, so it does not fit into the empty queue "
+        f"{spec.queue!r}, whose max_bytes is {backlog.max_bytes:,}. Pass smaller arguments, or "
+        "raise the limit with `coordq queue set`.",
+        queue=spec.queue,
+        depth=backlog.tasks,
+        max_backlog=backlog.max_backlog,
+        bytes=backlog.bytes,
+        retry_after=RETRY_AFTER_S,
+    )
 
 
 def read_shards(members: Sequence[bytes], shards: int) -> list[int]:

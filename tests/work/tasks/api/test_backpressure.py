@@ -10,6 +10,7 @@ import pytest
 import coordq
 from coordq import Client, TaskState
 from coordq.errors import QueueFull, TaskFailed
+from coordq.testing import InProcessWorker
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.manual_worker import claim_task, succeed
@@ -52,6 +53,31 @@ def test_a_task_that_can_never_fit_is_not_told_to_come_back(client: Client) -> N
 
     with pytest.raises(QueueFull, match="does not fit into the empty queue"):
         client.tasks.enqueue("job", {"text": "x" * 2_000}, queue="small", on_full="reject")
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_a_task_that_can_never_fit_does_not_wait(
+    redis_url: str, namespace: str, shards: int
+) -> None:
+    """Nor does it wait for its turn behind a smaller task of the same call."""
+    large = {"text": "x" * 2_000}
+    refusal = "does not fit into the empty queue 'small'"
+    agent = coordq.Agent("parent")
+
+    @agent.task(max_attempts=1)
+    async def spawn_large(ctx: coordq.Context) -> None:
+        await ctx.spawn("job", large, queue="small")
+
+    with coordq.connect(f"{redis_url}?shards={shards}", namespace=namespace) as client:
+        client.queues.set("small", max_bytes=1_000)
+        fill(client, max_backlog=1)
+
+        with pytest.raises(QueueFull, match=refusal):
+            client.tasks.enqueue("job", large, queue="small")
+        with pytest.raises(QueueFull, match=refusal):
+            client.tasks.enqueue_many([("job", {}), ("job", large)], queue="small")
+        with InProcessWorker(client, agent), pytest.raises(TaskFailed, match=refusal):
+            spawn_large.enqueue(client).result(60)
 
 
 def test_waiting_for_capacity_times_out(client: Client) -> None:

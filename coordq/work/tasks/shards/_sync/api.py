@@ -18,6 +18,7 @@ from coordq.work.tasks.shards.calls import (
     Backlog,
     apply_outbox,
     backlog_share,
+    check_can_fit,
     full_error,
     read_outbox,
     read_shards,
@@ -65,6 +66,7 @@ def enqueue_one(
             elif template.on_full == "reject" or monotonic() >= deadline:
                 raise full_error(full, template.spec.queue)
             else:
+                check_can_fit(full, request)
                 _wait(engine, request, min(deadline, monotonic() + BLOCK_S))
         result = engine.run(make_call(request, on_full=mode))
     return result
