@@ -358,7 +358,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-value": (
             "A value or result to be stored is not JSON, or would read back changed. Convert it."
         ),
-        "not-awaited": "A handler went on after `ctx.wait_approval` without `await`. Add it.",
+        "not-awaited": "An async handler called a method of `ctx` without `await`. Add it.",
         "result-not-json": "A handler or a step returned something that JSON cannot represent.",
         "spawn-key-reused": (
             "A later run called `ctx.spawn` with other arguments. Compute them in a step. Facts: "

@@ -13,6 +13,7 @@ from coordq.errors import CoordqError, Refused
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.messaging_context import sending_method
 from coordq.work.handlers.wait_state import Approval, SavedState
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.steps import StoredStep
@@ -87,15 +88,21 @@ class FakeContext(Context[Any]):
         self.published: list[tuple[str, Any]] = []
         """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
 
-    def on_direct_call(self, handler: Handler) -> None:
+    def on_direct_call(self, handler: Handler, call: Callable[[], Any]) -> Any:
         """Take name, queue, agent and attempts from the first task that gets this context."""
         if self._handler is not None:
-            return
+            return call()
         self._handler = handler
         spec = replace(self._first_claim.spec, name=handler.name, queue=handler.options.queue)
         self._claim = replace(self._first_claim, spec=spec)
         self.agent, self.persona = handler.agent.name, handler.agent.metadata.persona
         self.max_attempts = handler.options.max_attempts or self.max_attempts
+        return self._run_and_check(call) if handler.is_async else call()
+
+    async def _run_and_check(self, call: Callable[[], Any]) -> Any:
+        result = await call()
+        await self.finish_calls()
+        return result
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Add the message to `published`; nothing is sent."""
@@ -104,7 +111,7 @@ class FakeContext(Context[Any]):
         async def record(_: object) -> None:
             self.published.append((topic, body))
 
-        return self._run_on_backend("publish", record)
+        return self._run_on_backend(sending_method(topic), record)
 
     def _wait_until(self, wait: Suspended) -> Any:
         signal = self._signals.get(wait.name, _NOT_GIVEN)
@@ -118,7 +125,8 @@ class FakeContext(Context[Any]):
             is_value = wait.kind == "approval" and not isinstance(given, Approval)
             return Approval(value=given) if is_value else given
 
-        return self._run_on_backend(wait.kind, answer)
+        method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
+        return self._run_on_backend(method, answer)
 
     def _is_awaited(self) -> bool:
         # A listener is a plain function, so only its caller shows whether it is async.

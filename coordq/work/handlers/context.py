@@ -117,6 +117,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._asynchronous = asynchronous
         self._backend = backend
         self._unavailable = unavailable_reason
+        self._await_check = None
         self._waits = None
         self._steps = None
         self._main_task = main_task or running_task()
@@ -270,7 +271,8 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """
         last = self._progress
         self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
-        return self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
+        call = self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
+        return self._must_be_awaited("blocked", call)
 
     def spend(self, units: float) -> None:
         """Report units (tokens, cents) that were spent, for the budgets of the task and its limits.
@@ -298,8 +300,16 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         if self._reporter is not None and not self._over:
             self._reporter.log(self._claim, str(text)[:LINE_MAX])
 
-    def on_direct_call(self, handler: Any) -> None:
-        """Called when a task gets this context as a plain function. For FakeContext."""
+    def on_direct_call(self, handler: Any, call: Callable[[], Any]) -> Any:
+        """Make the call of a task that gets this context as a plain function. For FakeContext."""
+        return call()
+
+    async def finish_calls(self) -> None:
+        """Raise InvalidInput if the handler has returned and left a call. For the executor."""
+        if self._await_check is not None and not self._cancelled and self.stop_reason is None:
+            await self._await_check.finish()
+        for task in self._tasks:
+            await task.finish_calls()
 
     def stop(self) -> None:
         """Tell the handler to stop. For the executor."""

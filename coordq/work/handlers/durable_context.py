@@ -13,6 +13,7 @@ import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
 from coordq.base.content_hash import digest
@@ -21,6 +22,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.names import KEY_MAX, check_key, check_name
 from coordq.base.wording import closest
 from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
+from coordq.work.handlers.await_check import AwaitCheck, not_awaited
 from coordq.work.handlers.identity import running_task
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.handlers.wait_state import Waits, dump_checkpoint, task_error
@@ -147,6 +149,7 @@ class DurableContext:
 
     __slots__ = (
         "_asynchronous",
+        "_await_check",
         "_backend",
         "_cancelled",
         "_claim",
@@ -159,6 +162,7 @@ class DurableContext:
     )
 
     _asynchronous: bool
+    _await_check: AwaitCheck | None
     _cancelled: bool
     _claim: ClaimLike
     _backend: ContextBackendProtocol | None
@@ -228,7 +232,9 @@ class DurableContext:
 
             self._steps = Steps(self._claim, backend, self._waits_of_run(), self._writer)
         call = self._steps.identify(key, fn, args, kwargs)
-        return self._steps.run(call) if self._is_awaited() else self._steps.run_blocking(call)
+        if self._is_awaited():
+            return self._must_be_awaited("step", self._steps.run(call))
+        return self._steps.run_blocking(call)
 
     def emit(self, chunk: Any) -> Any:
         """Add a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
@@ -412,8 +418,7 @@ class DurableContext:
         about = digest(value_digest(proposal), sorted(re.findall(r"[^][{},:]+", text.decode())))
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text.decode()
-        answer = self._wait_until(wait)
-        return self._waits_of_run().must_be_awaited(key, answer) if self._is_awaited() else answer
+        return self._wait_until(wait)
 
     def wait_signal(
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
@@ -435,6 +440,8 @@ class DurableContext:
 
     async def finish_steps(self, *, reopen: bool = False) -> None:
         """Let the running steps end, and refuse new ones unless `reopen`. For the executor."""
+        # An error or a wait has interrupted the handler, so it could not await its other calls.
+        self._await_check = None
         if self._steps is not None:
             await self._steps.close(reopen=reopen)
 
@@ -548,7 +555,21 @@ class DurableContext:
     def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
         """Run something on the backend; returns a coroutine in an async handler."""
         backend = self._usable_backend(method)
-        return work(backend) if self._is_awaited() else backend.run_blocking(work(backend))
+        if self._is_awaited():
+            return self._must_be_awaited(method, work(backend))
+        return backend.run_blocking(work(backend))
+
+    def _must_be_awaited(self, method: str, call: Any) -> Any:
+        """Watch that a call is awaited. Raises InvalidInput if an earlier one was dropped."""
+        if not isinstance(call, CoroutineType):
+            return call  # the result of a sync client
+        if self._await_check is None:
+            self._await_check = AwaitCheck()
+        # A step that has begun may finish, so that what it has paid for is stored.
+        if self._await_check.dropped and self._step is None:
+            call.close()
+            raise not_awaited(self._await_check.dropped)
+        return self._await_check.watch(method, call)
 
 
 def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:

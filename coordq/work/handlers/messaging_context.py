@@ -23,12 +23,18 @@ _RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
 ASK_S: Final = 30.0
 
 
+def sending_method(topic: object) -> str:
+    """The name of the method that sends to a topic, for error messages."""
+    return "send" if str(topic).startswith("@") else "publish"
+
+
 class MessagingContext:
     """The methods of a context that send messages."""
 
     __slots__ = ()
 
     agent: str
+    _asynchronous: bool
     _claim: Any
     _tasks: tuple[Any, ...]
 
@@ -42,6 +48,9 @@ class MessagingContext:
         raise NotImplementedError
 
     def _waits_of_run(self) -> Waits:
+        raise NotImplementedError
+
+    def _must_be_awaited(self, method: str, call: Any) -> Any:
         raise NotImplementedError
 
     @property
@@ -77,8 +86,15 @@ class MessagingContext:
         """
         if self.message is None:
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
-        claim: Any = self._claim
-        return self.client.engine.run(claim.reply(body, "last" if last else "part"))
+        how = "last" if last else "part"
+        if not self._asynchronous:
+            return self.client.engine.run(self._claim.reply(body, how))
+
+        async def send_reply() -> Any:
+            # The message counts as answered from here on, so this must not precede the await.
+            return await self.client.engine.run(self._claim.reply(body, how))
+
+        return self._must_be_awaited("reply", send_reply())
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Publish to a topic as the agent, or to all with "*". Returns a `PublishResult`.
@@ -112,7 +128,8 @@ class MessagingContext:
             message_id, claim = self._message_id(topic, key, content), self._claim
             owner = claim.id if self.message is None else claim.note_published(message_id)
             envelope |= {"id": message_id, "once": NonceOwner(owner)}
-        return self.client.bus.publish(topic, body, **envelope)
+        call = self.client.bus.publish(topic, body, **envelope)
+        return self._must_be_awaited(sending_method(topic), call)
 
     def send(self, agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Send to an agent's mailbox, like `publish`. Raises also AgentNotFound."""
@@ -126,7 +143,8 @@ class MessagingContext:
         (question-cycle) and CoordqError (hop-limit-exceeded), which are not retried, and as
         `client.bus.ask`.
         """
-        return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
+        call = self.client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
+        return self._must_be_awaited("ask", call)
 
     def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
         """The options of the caller, and those that follow from the run. Raises InvalidOption."""

@@ -277,7 +277,7 @@ class TaskFunction(Generic[P, R]):
         A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.
         """
         if isinstance(ctx := args[0] if args else kwargs.get("ctx"), Context):
-            ctx.on_direct_call(self.handler)
+            return ctx.on_direct_call(self.handler, lambda: self.handler.fn(*args, **kwargs))
         return self.handler.fn(*args, **kwargs)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute

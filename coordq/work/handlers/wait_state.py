@@ -10,17 +10,16 @@ signal, tasks or proposal that it waits for, and the handler's key.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet, finalize
+from weakref import WeakSet
 
 from coordq.base.content_hash import digest, short_hash
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.errors import (
     ApprovalRejected,
     CoordqError,
-    InvalidInput,
     WaitExpired,
     ending_error,
 )
@@ -101,7 +100,6 @@ class Waits:
         self._occurrences = Occurrences()
         self._before_checkpoint = set(self._saved.completed)
         self._completed: set[str] = set()
-        self._not_awaited: list[str] = []
         self.branches: WeakSet[Any] = WeakSet()
         """The asyncio tasks that the handler has started and that have used its context."""
         self.set_state(self._saved.state)
@@ -198,22 +196,6 @@ class Waits:
         """Raise the wait that ended the run, for a handler that caught it and went on."""
         if self.suspended_by is not None:
             raise self.suspended_by
-        if self._not_awaited:
-            raise InvalidInput(
-                f"Nobody was asked for the approval {self._not_awaited[0]!r}, so the handler may "
-                "not go on: write `await ctx.wait_approval(...)`.",
-                code="not-awaited",
-            )
-
-    def must_be_awaited(self, key: str, approval: Awaitable[Any]) -> Awaitable[Any]:
-        """Wraps an approval, so that `check` raises if the handler drops it without awaiting it."""
-
-        async def awaited() -> Any:
-            dropped.detach()
-            return await approval
-
-        dropped = finalize(wrapped := awaited(), self._not_awaited.append, key)
-        return wrapped
 
     def suspend(self, wait: Suspended) -> Suspended:
         """The exception that ends the run because of a wait; the first one counts."""

@@ -320,7 +320,9 @@ class Executor:
             return await run_it(run, arguments)
         try:
             if mode.wants_context:
-                value = await handler.fn(self._context(run), **arguments)
+                ctx = self._context(run)
+                value = await handler.fn(ctx, **arguments)
+                await ctx.finish_calls()
             else:
                 value = await handler.fn(**arguments)
         except Exception:

@@ -112,6 +112,7 @@ class MiddlewareChain:
     async def _call_handler(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
         try:
             value = await self._call(run.handler, ctx, arguments)
+            await ctx.finish_calls()
         except Exception as error:
             await ctx.finish_steps(reopen=run.handler.hooks.has_run_hooks)  # these may go on
             if ctx.stop_reason is None:

@@ -1,0 +1,95 @@
+"""Notices when an async handler calls a method of its context and never awaits the result.
+
+Python only warns about that, and the handler would go on as if its signal had arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from types import CoroutineType
+from typing import Any
+
+from coordq.errors import InvalidInput
+
+
+class AwaitCheck:
+    """The calls of one run that have not been awaited yet."""
+
+    __slots__ = ("dropped", "unstarted")
+
+    def __init__(self) -> None:
+        self.unstarted: dict[object, str] = {}
+        """The method of each such call, by a token. The call itself must not be kept alive."""
+        self.dropped = ""
+        """The method of the first call to which the handler has lost its reference."""
+
+    def watch(self, method: str, call: CoroutineType[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Returns the coroutine that the handler gets in place of `call`."""
+        call.__qualname__ = f"ctx.{method}"  # for Python's own warning, which names the line
+        token = object()
+        self.unstarted[token] = method
+        return _WatchedCall(call, self, token)
+
+    async def finish(self) -> None:
+        """Raises InvalidInput (not-awaited) if a handler that has returned left a call behind."""
+        left_behind = list(self.unstarted)
+        if left_behind:
+            await asyncio.sleep(0)  # a call that was just given to an asyncio task starts now
+        for token in left_behind:
+            if token in self.unstarted:
+                raise not_awaited(self.unstarted[token])
+
+
+def not_awaited(method: str) -> InvalidInput:
+    """The error for a call without `await`."""
+    return InvalidInput(
+        f"The handler called ctx.{method} and never awaited it. Write `await ctx.{method}(...)`.",
+        code="not-awaited",
+    )
+
+
+class _WatchedCall(Coroutine[Any, Any, Any]):
+    """A coroutine that reports when it is started, cancelled, closed or dropped.
+
+    An `async def` wrapper could not tell a dropped call from one whose asyncio task was cancelled
+    before it began, since none of its code runs in either case.
+    """
+
+    __slots__ = ("__weakref__", "_call", "_check", "_token")
+
+    def __init__(self, call: Coroutine[Any, Any, Any], check: AwaitCheck, token: object) -> None:
+        self._call = call
+        self._check = check
+        self._token = token
+
+    def send(self, value: Any = None, /) -> Any:
+        self._check.unstarted.pop(self._token, None)
+        return self._call.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        self._check.unstarted.pop(self._token, None)
+        return self._call.throw(*error)
+
+    def close(self) -> None:
+        self._check.unstarted.pop(self._token, None)
+        self._call.close()
+
+    def __await__(self) -> Any:
+        return self
+
+    __iter__ = __await__
+    __next__ = send
+
+    def __del__(self) -> None:
+        if not self._check.dropped:
+            self._check.dropped = self._check.unstarted.get(self._token, "")
+
+    def __getattr__(self, name: str) -> Any:
+        """Passes on `cr_frame` and the like, from which the stack of a waiting handler is read."""
+        return getattr(self._call, name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Satisfies `inspect.iscoroutine`, by which libraries decide whether to await a value."""
+        return CoroutineType
