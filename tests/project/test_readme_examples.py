@@ -23,6 +23,11 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
 
 
+def block_with(language: str, text: str) -> str:
+    """The first code block in a language that contains a text."""
+    return next(code for code in blocks(language) if text in code)
+
+
 @pytest.fixture
 def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
     """A folder with the README's first example, and an environment without any settings."""
@@ -51,6 +56,48 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
 
     assert "Hello, Ada!" in done.stdout, done.stdout + done.stderr
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.integration
+def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
+    """The fleet also runs the tasks that the command and the service have enqueued before it."""
+    folder, environment = project
+    (folder / "fleet.toml").write_text(block_with("toml", "[groups."))
+    (folder / "service.py").write_text(block_with("python", "connect_async"))
+    *start_fleet, stop_fleet = block_with("sh", "coordq fleet up").splitlines()
+    commands = [
+        "set -em",
+        "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT",
+        "{",
+        block_with("sh", "coordq list"),
+        "python service.py",
+        "} > enqueued.txt",
+        *start_fleet,
+        "for id in $(grep -oE '[0-9a-z]{22}' enqueued.txt | sort -u); do coordq result $id; done",
+        stop_fleet,
+        "wait $!",
+    ]
+    done = subprocess.run(
+        ["bash", "-c", "\n".join(commands)],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert set(re.findall(r"Hello, (\w+)!", done.stdout)) == {"Grace", "Alan", "Edsger"}
+
+
+def test_the_front_page_of_the_docs_has_the_same_examples() -> None:
+    """So the tests of the README hold for it too."""
+    front_page = (Path(__file__).parents[2] / "docs/index.md").read_text()
+    examples = re.findall(r"```\w+\n.*?```", front_page, re.DOTALL)
+
+    assert examples
+    assert [example for example in examples if example not in README] == []
 
 
 def test_the_example_of_steps_pays_once(client: coordq.Client) -> None:
