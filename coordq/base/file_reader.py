@@ -85,6 +85,15 @@ class UnquotedScalar(str):
     value: float
 
 
+def scalar_value(text: str) -> float | None:
+    """The number or truth value that a text without quotes stands for in YAML, if any."""
+    number = _NUMBER.fullmatch(text)
+    if number is None:
+        return _WORDS.get(text)
+    value = int(text, 0) if number["whole"] else float(text)
+    return None if math.isinf(value) else value  # such as the commit 12e4567
+
+
 def as_value(data: Any) -> Any:
     """`data` with each `UnquotedScalar` in it as a number or truth value."""
     if isinstance(data, dict):
@@ -280,13 +289,9 @@ class _YAMLReader:
         text = event.value
         if event.style or event.tag:
             return text
-        value = _WORDS.get(text)
-        if number := _NUMBER.fullmatch(text):
-            if len(text) > DIGITS_MAX:
-                _refuse(event, _TOO_LONG)
-            value = int(text, 0) if number["whole"] else float(text)
-            if math.isinf(value):  # such as the commit 12e4567
-                return text
+        if len(text) > DIGITS_MAX and _NUMBER.fullmatch(text):
+            _refuse(event, _TOO_LONG)
+        value = scalar_value(text)
         if value is None:
             return None if text in _NULLS else text
         found = UnquotedScalar(text)

@@ -75,7 +75,10 @@ local function make_waits()
   -- Whether the present wait of a handler names another task.
   function waits.is_waiting_for(id, other_id)
     local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    return wait and string.find(wait, '"' .. other_id .. '"', 1, true) ~= nil
+    -- only in the list of ids: the key of a wait, or the proposal of an approval, may also be an id
+    local first = wait and string.find(wait, '"ids":', 1, true)
+    local found = first and string.find(wait, '"' .. other_id .. '"', first, true)
+    return found and found < (string.find(wait, ']', first, true) or 0)
   end
 
   -- Returns for how many of `amount` tasks this call adds or removes an edge.

@@ -17,11 +17,18 @@ from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
-from coordq.errors import InvalidInput, InvalidOption, PayloadTooLarge, invalid_time
+from coordq.errors import (
+    InvalidArguments,
+    InvalidInput,
+    InvalidOption,
+    PayloadTooLarge,
+    invalid_time,
+)
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
 from coordq.work.tasks.options import DEFAULTS, NAMES, unique_digest
 from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.result_refs import FROM
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
@@ -208,10 +215,20 @@ class VerdictRequest:
 
     @classmethod
     def of(cls, headers: Mapping[str, str], args: Mapping[str, Any] | None) -> VerdictRequest:
-        """Reads the headers and arguments of a task. Raises InvalidOption, PayloadTooLarge."""
+        """Reads the headers and arguments of a task. Raises InvalidInput."""
         task, quorum = read_header(headers)
         if args is None:
             return cls(task, None, quorum)
+        # In what judges sign, the first name holds the header. For the second, `verdicts.get`
+        # would assume that the arguments came from other steps, and would not compare them.
+        for name in (ambiguous_values.HEADER, FROM):
+            if name in args:
+                raise InvalidArguments(
+                    f"Judges cannot be asked about {task!r} with an argument named {name!r}. "
+                    "Rename it, or put it inside another argument.",
+                    task=task,
+                    parameter=name,
+                )
         if readings := headers.get(ambiguous_values.HEADER):
             args = {**args, ambiguous_values.HEADER: readings}  # they change what a handler gets
         arguments = canonical_json(args)

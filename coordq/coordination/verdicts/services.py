@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coordq.errors import InvalidOption, NoAgreement, PayloadTooLarge
+from coordq.errors import InvalidArguments, InvalidOption, NoAgreement, PayloadTooLarge
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.builtin_names import VERDICT
@@ -22,7 +22,10 @@ class VerdictTask(BuiltinTasks):
 
     def add_to(self, agent: Agent) -> None:
         # Asking again until the judges agree would bias the verdict.
-        @agent.task(name=VERDICT, no_retry_on=(NoAgreement, InvalidOption, PayloadTooLarge))
+        @agent.task(
+            name=VERDICT,
+            no_retry_on=(NoAgreement, InvalidArguments, InvalidOption, PayloadTooLarge),
+        )
         async def verdict(ctx: Context, **args: Any) -> dict[str, Any]:
             """Ask judges, and return their verdict as JSON."""
             from coordq.coordination.verdicts.collector import collect_verdict

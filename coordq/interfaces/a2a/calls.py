@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Any, Final, NamedTuple
 
 from a2a import types as a2a
 
 from coordq.base.content_hash import digest
-from coordq.base.ids import created_ms, is_id, new_id
+from coordq.base.ids import child_id, created_ms, is_id, new_id
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call
 from coordq.interfaces.a2a.model import INPUT_SIGNAL, state_of
@@ -51,7 +52,9 @@ def reserve_task(
         return task_id
 
     repeat = digest(owner, message.message_id, message.context_id, skill, arguments)
-    args = (digest(owner), repeat, new_id(owner.shard), message.context_id, KEEP_S * 1000)
+    # Ordinary ids of one millisecond differ only in a counter, so a caller could guess others'.
+    random_id = child_id(new_id(owner.shard), secrets.token_hex(16))
+    args = (digest(owner), repeat, random_id, message.context_id, KEEP_S * 1000)
     return Call("a2a/reserve_task", owner.shard, args, read)
 
 

@@ -31,7 +31,7 @@ from coordq.work.flows.step import (
     inputs_of,
 )
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.result_refs import FROM, Ref
+from coordq.work.tasks.result_refs import Ref, attach_inputs
 
 Edges = Mapping[Step, EdgeSpec]
 
@@ -199,19 +199,16 @@ class FlowCompiler:
 
     def _args(self, spec: StepSpec) -> bytes:
         """The arguments of a step as JSON, with references to its inputs."""
-        added: dict[str, Any] = {}
+        args = spec.args
         if spec.map_args is not None:
             then = [
                 [self.ids[step], edge.on, edge.policy]
                 for step, edge in self.map_children.get(spec.step, ())
             ]
-            added = {**spec.map_args, "inputs": self._refs(spec, spec.map_inputs), "then": then}
+            shared_inputs = self._refs(spec, spec.map_inputs)
+            args = to_json({**spec.map_args, "inputs": shared_inputs, "then": then})
         if spec.inputs:
-            added[FROM] = self._refs(spec, spec.inputs)
-        if not added:
-            return spec.args
-        text = to_json(added)
-        args = text if spec.args == b"{}" else spec.args[:-1] + b"," + text[1:]
+            args = attach_inputs(args, self._refs(spec, spec.inputs))
         if len(args) > VALUE_MAX:
             what = f"The arguments of {spec.step.key!r} in flow {self.flow!r}"
             raise too_large(what, len(args), VALUE_MAX)

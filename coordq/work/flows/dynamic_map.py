@@ -9,7 +9,7 @@ Every worker can run it. Its arguments are filled in like those of other tasks
     spec       the spec line of each task
     delay_ms   the delay of each task
     args       arguments that all tasks share
-    inputs     shared arguments that come from other tasks, in the format of `$from`
+    inputs     shared arguments that come from other tasks, as references
     into       the parameter that gets the item; null if an item is an object of arguments
     then       [[<id>, <on>, <policy>], ...]: the steps that wait for all tasks
 
@@ -32,7 +32,7 @@ from coordq.work.flows.model import EDGES_INTO_MAX, Edge, PlannedStep
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.options import TaskTemplate
 from coordq.work.tasks.payload import dump_args
-from coordq.work.tasks.result_refs import FROM
+from coordq.work.tasks.result_refs import attach_inputs
 from coordq.work.tasks.spec import read_spec
 
 
@@ -93,12 +93,8 @@ def _item_args(args: Mapping[str, Any], index: int, item: Any, name: str) -> byt
     item_args = {args["into"]: item} if args["into"] is not None else item
     if not isinstance(item_args, Mapping):
         _refuse(args, f"item {index} is not an object of arguments: give into= to name a parameter")
-    if FROM in item_args:
-        _refuse(args, f"item {index} has a field {FROM!r}, which is not a parameter")
-    if not args["inputs"]:
-        return dump_args(name, {**args["args"], **item_args}, VALUE_MAX)
     inputs = {param: ref for param, ref in args["inputs"].items() if param not in item_args}
-    return dump_args(name, {**args["args"], **item_args, FROM: inputs}, VALUE_MAX)
+    return attach_inputs(dump_args(name, {**args["args"], **item_args}, VALUE_MAX), inputs)
 
 
 def _refuse(args: Mapping[str, Any], why: str) -> NoReturn:

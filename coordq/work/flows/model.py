@@ -55,7 +55,7 @@ class PlannedStep:
     template: TaskTemplate
     """Name and options of the task. Its delay is not used; see `delay_ms`."""
     args: bytes
-    """A JSON object; `$from` in it has the inputs, see `work/tasks/result_refs.py`."""
+    """A JSON object that begins with the inputs, see `work/tasks/result_refs.py`."""
     delay_ms: int = 0
     """Delay after the end of the parents."""
     kind: str = "task"

@@ -22,10 +22,8 @@ from typing import Any, Final
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidArguments, TaskNotFound
 from coordq.work.tasks.model import BY_LETTER, TaskState
-from coordq.work.tasks.result_refs import FROM, ParentOutcome, fill, ids_in, listed_ids
+from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, listed_ids, split_inputs
 
-INPUTS_MARKER: Final = b'"$from"'
-"""Arguments with inputs contain this. A few others do, too, in a nested value."""
 FALLBACKS_MAX: Final = 100
 """Fallbacks that are followed from one task."""
 _FALLBACK: Final = re.compile(rb" k=([0-9a-v]{22})(?: |\Z)")
@@ -40,19 +38,19 @@ def resolve(args: bytes) -> Plan:
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
     InvalidArguments: with the code input-not-found, or as `result_refs.fill` does.
     """
-    given = read_json(args)
-    if not isinstance(given, dict) or FROM not in given:
+    given, inputs = split_inputs(args)
+    if not inputs:
         return args
     try:
-        found = yield from resolve_outcomes(ids_in(given))
-        item_ids = [one for one in listed_ids(given, found) if one not in found]
+        found = yield from resolve_outcomes(ids_in(inputs))
+        item_ids = [one for one in listed_ids(inputs, found) if one not in found]
         if item_ids:
             found |= yield from resolve_outcomes(item_ids)
     except TaskNotFound as error:
         raise InvalidArguments(
             f"An input is gone: {error}", code="input-not-found", **error.facts
         ) from error
-    return _dump(fill(given, found))
+    return _dump(fill(given, inputs, found))
 
 
 def resolve_outcomes(

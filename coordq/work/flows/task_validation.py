@@ -16,7 +16,6 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import RESERVED, VERDICT
 from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, to_seconds
 from coordq.work.tasks.payload import dump_args
-from coordq.work.tasks.result_refs import FROM
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -154,8 +153,6 @@ class CheckedTaskBuilder:
                 values[name] = [] if isinstance(value, StepGroup) else value
             else:
                 inputs[name] = found
-        if FROM in values or FROM in inputs:
-            refuse(self.flow, key, f"{FROM!r} is not a parameter: give a step as the argument")
         return values, inputs
 
     def _input(self, key: str, name: str, value: Any, error_of: Step | None) -> Value | None:

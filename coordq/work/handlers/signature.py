@@ -138,6 +138,8 @@ class Signature:
         self._always = tuple(always)
         self._names: dict[str, Any] = {}
         self._positional: tuple[str, ...] = ()
+        self._taken_names: tuple[str, ...] = ()
+        """What **kwargs would accept but cannot get: the names of context and dependencies."""
         self._arguments: ArgumentCodec | None = None
         self._partial: dict[frozenset[str], ArgumentCodec] = {}
         self._result: ResultCodec | None = None
@@ -191,6 +193,12 @@ class Signature:
         self.extra = _EMPTY if shape.extra is _EMPTY else resolve_hint(shape.extra, fn, names)
         self.dependency_plan = make_plan(wanted, always=self._always, names=names)
         self.parameters = hints
+        if self.extra is not _EMPTY:
+            self._taken_names = tuple(
+                name
+                for name, parameter in inspect.signature(fn).parameters.items()
+                if name not in hints and parameter.kind in (_BY_POSITION, parameter.KEYWORD_ONLY)
+            )
         arguments = [one for one in shape.parameters if one.name in hints]
         self.required = frozenset(one.name for one in arguments if one.default is _EMPTY)
         self._positional = tuple(one.name for one in arguments if one.kind is _BY_POSITION)
@@ -311,9 +319,13 @@ class Signature:
         """
         codec = self._arguments or self._codec()
         try:
-            return codec.from_json(args)
+            arguments = codec.from_json(args)
         except Exception as error:  # noqa: BLE001 - validators are the user's code
             raise self._convert_error(error) from None
+        for name in self._taken_names:
+            if name in arguments:
+                raise self._invalid(name, "it is provided by the worker and cannot be sent")
+        return arguments
 
     def errors_in(self, args: bytes) -> list[ErrorDetails]:
         """All that the hints refuse in the arguments of a task. Raises what validators raise."""

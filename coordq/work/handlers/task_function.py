@@ -164,7 +164,9 @@ class TaskFunction(Generic[P, R]):
         self.handler.options.merge(**options)
         return TaskFunction(self.handler, options)
 
-    def item(self, *args: P.args, **kwargs: P.kwargs) -> tuple[str, dict[str, Any], dict[str, Any]]:
+    def item(
+        self, /, *args: P.args, **kwargs: P.kwargs
+    ) -> tuple[str, dict[str, Any], dict[str, Any]]:
         """A call as `client.tasks.enqueue_many` takes it: name, arguments, options.
 
         Raises:
@@ -271,7 +273,7 @@ class TaskFunction(Generic[P, R]):
         self.handler.hooks.before_enqueue(task)
         return task
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the plain function: no queue, no validation, no dependencies.
 
         A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.

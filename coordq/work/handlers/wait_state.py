@@ -63,6 +63,8 @@ class SavedState(JSONFields):
     """How many chunks the handler had emitted outside steps before the checkpoint."""
     emitters: Sequence[str] = ()
     """The ids of the steps that have emitted, and "" if the handler has."""
+    pending_result: str = ""
+    """The stored JSON of a result that waits for `validate_by`; "" if there is none."""
 
 
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
@@ -73,7 +75,8 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         if name.startswith(WAIT)
     }
     # see `Waits.with_completed`, which leaves out empty lines at the end
-    state, hashes, chunks, *_ = (fields.get(STATE, b"null") + b"\n\n").split(b"\n")
+    lines = (fields.get(STATE, b"null") + b"\n\n\n").split(b"\n")
+    state, hashes, chunks, pending_result = lines[:4]
     return SavedState(
         state=read_json(state),
         results=results,
@@ -81,7 +84,13 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         round=int(fields.get("round", 0)),
         chunks=int(chunks or 0),
         emitters=[str(read_json(name[2:])) for name in fields if name.startswith("o:")],
+        pending_result=pending_result.decode(),
     )
+
+
+def dump_pending_result(result: bytes) -> bytes:
+    """An empty checkpoint with a result in its fourth line, where no handler's state can be."""
+    return b"null\n\n\n" + result
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:

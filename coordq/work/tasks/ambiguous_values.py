@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.file_reader import UnquotedScalar, as_value
+from coordq.base.file_reader import UnquotedScalar, as_value, scalar_value
 from coordq.base.json_fields import read_json
 from coordq.work.tasks.options import HEADERS_MAX
 
@@ -88,10 +88,22 @@ def with_other_readings(args: bytes, header: str, errors: Iterable[ErrorDetails]
         if isinstance(value, str) or error["type"] in _WANTS_TEXT:
             default = json.dumps(value) if isinstance(value, int | float) else value
             other = readings[path[0]].get("/".join(map(str, path[1:])), default)
-            changes.append((parent, path[-1], other))
+            # Headers may be forwarded from strangers, so one must not bring a value of its own.
+            if _is_spelling_of(value, other) or _is_spelling_of(other, value):
+                changes.append((parent, path[-1], other))
     for parent, key, other in changes:
         parent[key] = other
     return json.dumps(values).encode()
+
+
+def _is_spelling_of(text: Any, value: Any) -> bool:
+    """Whether `text` is a way to write `value` in JSON or YAML."""
+    if not isinstance(text, str):
+        return False
+    try:
+        return bool(read_json(text) == value)
+    except ValueError:
+        return value is not None and scalar_value(text) == value
 
 
 def _locate(value: Any, location: Iterable[str | int]) -> tuple[Any, list[str | int]]:

@@ -1,8 +1,11 @@
 """Inputs: parameters of a task that are filled in with the results of other tasks.
 
-The key `$from` in the arguments of a task is not a parameter. It maps parameters to references:
+A flow stores the inputs of a step in front of its arguments. They map parameters to references:
 
-    {"depth": 2, "$from": {"page": "<id>", "parts": ["<id>", "<id>/summary"], "why": "<id>!"}}
+    { "$from":{"page":"<id>","parts":["<id>","<id>/summary"],"why":"<id>!"},"depth":2}
+
+Inputs are recognized by the space after the first brace, which the compact JSON of a user's values
+never has. An argument named `$from` is therefore ordinary data, even in a step that has inputs.
 
 Each value is a reference, or a list of references:
 
@@ -24,14 +27,20 @@ This module only reads references and fills in values; `resolve_inputs.py` finds
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from pydantic_core import to_json
+
 from coordq.base.ids import is_id
+from coordq.base.json_fields import read_json
 from coordq.errors import InvalidArguments
 
 FROM: Final = "$from"
+INPUTS_PREFIX: Final = b'{ "$from":'
+_DECODER: Final = json.JSONDecoder()
 ID_LENGTH: Final = 22
 MARKS: Final = ("", "?", "!", "=", "*", "*=")
 LIST_MARKS: Final = ("*", "*=")
@@ -67,6 +76,26 @@ class ParentOutcome:
     error: dict[str, Any] | None = None
 
 
+def attach_inputs(args: bytes, inputs: Mapping[str, Any]) -> bytes:
+    """Returns what is stored for a step with these inputs. args: a compact JSON object."""
+    if not inputs:
+        return args
+    separator = b"" if args == b"{}" else b","
+    return INPUTS_PREFIX + to_json(inputs) + separator + args[1:]
+
+
+def split_inputs(stored: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the arguments and the inputs of a task. Raises one of READ_ERRORS."""
+    if not stored.startswith(INPUTS_PREFIX):
+        return read_json(stored), {}
+    text = stored.decode()
+    inputs, end = _DECODER.raw_decode(text, len(INPUTS_PREFIX))
+    if not isinstance(inputs, dict):
+        raise InvalidArguments(f"{FROM} is {type(inputs).__name__}, not a mapping of parameters.")
+    args = read_json("{" + text[end:].removeprefix(","))
+    return args, inputs
+
+
 def read(text: object) -> tuple[Ref, ...]:
     """Parse a reference, or alternatives separated by `|`. Raises InvalidArguments."""
     return tuple(map(_read_ref, text.split("|") if isinstance(text, str) else (text,)))
@@ -83,38 +112,40 @@ def _read_ref(text: object) -> Ref:
     )
 
 
-def refs_in(args: Mapping[str, Any]) -> Iterator[Ref]:
-    """All references in arguments, in order. Raises InvalidArguments."""
-    for value in _inputs(args).values():
+def refs_in(inputs: Mapping[str, Any]) -> Iterator[Ref]:
+    """All references in inputs, in order. Raises InvalidArguments."""
+    for value in inputs.values():
         for one in value if isinstance(value, list) else (value,):
             yield from read(one)
 
 
-def ids_in(args: Mapping[str, Any]) -> list[str]:
-    """The ids of the tasks that arguments refer to, each once. Raises InvalidArguments."""
-    return list(dict.fromkeys(ref.id for ref in refs_in(args)))
+def ids_in(inputs: Mapping[str, Any]) -> list[str]:
+    """The ids of the tasks that inputs refer to, each once. Raises InvalidArguments."""
+    return list(dict.fromkeys(ref.id for ref in refs_in(inputs)))
 
 
-def listed_ids(args: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> list[str]:
+def listed_ids(inputs: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> list[str]:
     """The ids in results that references with a `*` refer to, each once."""
     every: Iterable[str] = (
         one
-        for ref in refs_in(args)
+        for ref in refs_in(inputs)
         if ref.mark in LIST_MARKS and ref.id in found
         for one in _task_ids(ref, found[ref.id])
     )
     return list(dict.fromkeys(every))
 
 
-def fill(args: Mapping[str, Any], found: Mapping[str, ParentOutcome]) -> dict[str, Any]:
+def fill(
+    args: Mapping[str, Any], inputs: Mapping[str, Any], found: Mapping[str, ParentOutcome]
+) -> dict[str, Any]:
     """Arguments with the values of all inputs.
 
     found: the outcomes of the tasks in `ids_in` and `listed_ids`, or of their fallbacks; a task
     without one counts as not ended. Raises InvalidArguments if a result, or a part of it, does not
     exist and may not be null.
     """
-    filled = {name: value for name, value in args.items() if name != FROM}
-    for name, value in _inputs(args).items():
+    filled = dict(args)
+    for name, value in inputs.items():
         if isinstance(value, list):
             filled[name] = [_resolve(name, read(one), found) for one in value]
         else:
@@ -128,13 +159,6 @@ def _resolve(name: str, refs: tuple[Ref, ...], found: Mapping[str, ParentOutcome
     optional = (Ref(ref.id, ref.mark or "?", ref.path) for ref in refs)
     values = (_value(name, ref, found) for ref in optional)
     return next((value for value in values if value is not None), None)
-
-
-def _inputs(args: Mapping[str, Any]) -> Mapping[str, Any]:
-    inputs = args.get(FROM, {})
-    if not isinstance(inputs, Mapping):
-        raise InvalidArguments(f"{FROM} is {type(inputs).__name__}, not a mapping of parameters.")
-    return inputs
 
 
 _UNKNOWN: Final = ParentOutcome("unknown")

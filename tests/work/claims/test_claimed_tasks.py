@@ -288,7 +288,7 @@ def test_a_full_redis_is_worked_off(new_server: Callable[..., Server]) -> None:
         assert runs(client) == {"ada": (1, 0)}
 
 
-@pytest.mark.parametrize("rest", ["\n{", "\n[1]", "\n@", " m=x\n{}", '\n{"$from":7}'])
+@pytest.mark.parametrize("rest", ["\n{", "\n[1]", "\n@", " m=x\n{}", '\n{ "$from":7}'])
 def test_a_damaged_task_harms_itself_only(client: Client, rest: str) -> None:
     """It becomes a dead letter, and the agent gets the next one."""
     bad, good = client.tasks.enqueue_many([("a", {})] * 2)

@@ -154,7 +154,6 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("b", {"x": {1}}), "invalid-arguments", "x is set, which is not JSON"),
     (lambda f: f.task("b", {"x": math.nan}), "invalid-arguments", "NaN and infinity are not JSON"),
     (lambda f: f.task("b", {"x": "y" * 2**26}), "payload-too-large", "67,108,864 are allowed"),
-    (lambda f: f.task("b", {"$from": {}}), "invalid-flow", "'$from' is not a parameter"),
     (
         lambda f: f.task("b", {"x": {"y": [f.task("a")]}}),
         "invalid-flow",

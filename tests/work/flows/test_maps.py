@@ -17,7 +17,7 @@ from coordq.work.flows.dynamic_map import expand as expansion
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.model import Edge, FlowPlan
 from coordq.work.handlers.agent import Agent
-from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in
+from coordq.work.tasks.result_refs import ParentOutcome, fill, ids_in, split_inputs
 from tests.work.flows.read_plan import edges, inputs, steps_by_key
 
 agent = Agent("auditor")
@@ -168,9 +168,9 @@ def expand(flow: Flow, key: str, over: Any) -> tuple[FlowPlan, Expansion]:
     """The tasks that a dynamic map creates from a list."""
     plan = flow.plan()
     step = next(step for step in plan.steps if step.key == key)
-    args = json.loads(step.args)
-    found = {one: ParentOutcome("succeeded", over) for one in ids_in(args)}
-    return plan, expansion(step.id, fill(args, found))
+    args, inputs = split_inputs(step.args)
+    found = {one: ParentOutcome("succeeded", over) for one in ids_in(inputs)}
+    return plan, expansion(step.id, fill(args, inputs, found))
 
 
 def test_a_dynamic_map_creates_its_tasks_later() -> None:
@@ -239,7 +239,6 @@ def test_need_counts_the_tasks_of_a_dynamic_map() -> None:
         ({"a": 1}, "its input is dict"),
         (None, "its input is NoneType"),
         ([1], "item 0 is not an object of arguments"),
-        ([{"$from": {}}], "item 0 has a field '$from'"),
         ([{}] * 10_001, "it maps over 10,001 items; 10,000 are allowed"),
     ],
 )

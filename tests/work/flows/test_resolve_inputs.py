@@ -9,7 +9,8 @@ import pytest
 
 from coordq.base.ids import new_id
 from coordq.errors import InvalidArguments
-from coordq.work.flows.resolve_inputs import INPUTS_MARKER, read_outcome, resolve
+from coordq.work.flows.resolve_inputs import read_outcome, resolve
+from coordq.work.tasks.result_refs import attach_inputs
 from tests.raising import raises_code
 
 A, B, C = new_id(), new_id(), new_id()
@@ -28,7 +29,9 @@ def resolved(
     args: dict[str, Any], kept: dict[str, bytes], steps: list[set[str]] | None = None
 ) -> Any:
     """The arguments, with results from `records`; `steps` gets the ids that were read."""
-    plan = resolve(json.dumps(args).encode())
+    plain = dict(args)
+    inputs = plain.pop("$from")
+    plan = resolve(attach_inputs(json.dumps(plain).encode(), inputs))
     try:
         ids = next(plan)
         while True:
@@ -130,5 +133,3 @@ def test_arguments_that_only_mention_inputs_stay_unchanged() -> None:
         with pytest.raises(StopIteration) as end:
             next(plan)
         assert end.value.value == body
-
-    assert INPUTS_MARKER in b'{"$from":{}}'

@@ -10,7 +10,16 @@ from hypothesis import strategies as st
 
 from coordq.base.ids import child_id, is_id, new_id, shard_of
 from coordq.errors import InvalidArguments
-from coordq.work.tasks.result_refs import MARKS, ParentOutcome, Ref, fill, ids_in, listed_ids, read
+from coordq.work.tasks.result_refs import (
+    MARKS,
+    ParentOutcome,
+    Ref,
+    fill,
+    ids_in,
+    listed_ids,
+    read,
+    split_inputs,
+)
 
 A, B, C, D, NOBODY = (letter * 22 for letter in "abcde")
 DONE = {
@@ -53,7 +62,7 @@ DONE = {
 )
 def test_references_are_replaced(spelled: Any, value: Any) -> None:
     """Other arguments stay."""
-    assert fill({"y": 1, "$from": {"x": spelled}}, DONE) == {"y": 1, "x": value}
+    assert fill({"y": 1}, {"x": spelled}, DONE) == {"y": 1, "x": value}
 
 
 @pytest.mark.parametrize(
@@ -80,24 +89,24 @@ def test_references_are_replaced(spelled: Any, value: Any) -> None:
 def test_missing_results_are_refused(spelled: Any, words: str) -> None:
     """A handler must not take them for empty ones."""
     with pytest.raises(InvalidArguments) as caught:
-        fill({"$from": {"x": spelled}}, DONE)
+        fill({}, {"x": spelled}, DONE)
 
     assert words in str(caught.value)
 
 
 def test_inputs_must_be_a_mapping() -> None:
-    """Somebody may have enqueued them by hand."""
+    """A record may be damaged."""
     with pytest.raises(InvalidArguments, match=r"\$from is list"):
-        ids_in({"$from": [A]})
+        split_inputs(b'{ "$from":[]}')
 
 
 def test_every_task_is_needed_once() -> None:
     """Tasks listed in a result are known after that result."""
-    args = {"$from": {"x": [A, f"{A}/files"], "y": f"{B}|{A}", "z": f"{C}*"}}
+    inputs = {"x": [A, f"{A}/files"], "y": f"{B}|{A}", "z": f"{C}*"}
 
-    assert ids_in(args) == [A, B, C]
-    assert listed_ids(args, DONE) == [A, B]
-    assert listed_ids(args, {}) == []
+    assert ids_in(inputs) == [A, B, C]
+    assert listed_ids(inputs, DONE) == [A, B]
+    assert listed_ids(inputs, {}) == []
 
 
 STEPS = st.lists(st.text(max_size=5), max_size=4).map(tuple)

@@ -54,7 +54,7 @@ def test_synthesize_waits_for_all_steps() -> None:
     assert parents(plan, "verdict") == [(one, "always", "fail") for one in ("ada", "bob", "eve")]
     assert (args["asked"], args["same"]) == (["ada", "bob", "eve"], "casefold")
     assert (spec.name, spec.queue, spec.priority) == ("coordq.synthesize", "audits", "high")
-    filled = fill(args, {plan.steps[0].id: ParentOutcome("succeeded", "yes")})
+    filled = fill({}, args["$from"], {plan.steps[0].id: ParentOutcome("succeeded", "yes")})
     assert filled["answers"][0] == {"ok": "yes"}
 
 

@@ -28,7 +28,7 @@ OPTIONS = (
 )
 RECORDS = (
     *(b'q1\ndefault echo %b\n{"text":""}' % option for option in OPTIONS),
-    *(b"q1\ndefault echo\n" + args for args in (DEEP, b"\xff", b"@", b'{"$from":' + DEEP)),
+    *(b"q1\ndefault echo\n" + args for args in (DEEP, b"\xff", b"@", b'{ "$from":' + DEEP)),
     b"q1 0 %b 0 0 - - -\ndefault echo\n{}" % (b"9" * 30),
     b"j1\ndefault echo\n{}",
 )

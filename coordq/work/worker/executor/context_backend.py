@@ -34,6 +34,7 @@ from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.handlers.wait_state import dump_pending_result
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import task_data
@@ -96,12 +97,15 @@ class ContextBackend:
         if not await self._engine.run(call):
             await self._lost(claim)
 
-    async def store_blob(self, claim: Any, body: bytes, /) -> bytes:
-        """Return what Redis holds for a value of the claim's task: a reference, if it is large."""
-        return await blobs.store(self._engine, claim.id, body, f"The result of task {claim.name!r}")
+    async def save_pending_result(self, claim: Any, body: bytes, /) -> None:
+        """Save a result that has yet to be validated. It replaces the handler's checkpoint."""
+        stored = await blobs.store(
+            self._engine, claim.id, body, f"The result of task {claim.name!r}"
+        )
+        await self.checkpoint(claim, dump_pending_result(stored))
 
     async def load_blob(self, text: bytes, /) -> bytes:
-        """Return the value for what `store_blob` has returned."""
+        """Return a stored value, which is read from the blob store if it is large."""
         return await blobs.load(self._engine, text)
 
     async def load_steps(self, claim: Any, /) -> Sequence[StoredStep]:

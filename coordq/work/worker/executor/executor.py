@@ -365,11 +365,10 @@ class Executor:
         ctx = self._context(run, awaited=True)
         ctx.spent = spent
         backend = self._context_backend
-        if saved is None:
-            stored = await backend.store_blob(run.claim, body) if backend else body
-            await ctx.checkpoint({result_validation.MARK: stored.decode()})
+        if backend and saved is None:
+            await backend.save_pending_result(run.claim, body)
         elif backend:
-            body = await backend.load_blob(saved)
+            body = await backend.load_blob(body)
         await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
         return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
 

@@ -16,20 +16,21 @@ from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
-from coordq.work.flows.resolve_inputs import INPUTS_MARKER, Plan, resolve
+from coordq.work.flows.resolve_inputs import Plan, resolve
 from coordq.work.handlers.wait_state import read_saved_state
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.result_refs import INPUTS_PREFIX
 
 Waiting = tuple[Claim, asyncio.Future[Claim]]
 
 
 def needs_inputs(claim: Claim) -> bool:
     """Whether inputs or saved state must be loaded before a claim can run."""
-    return claim.has_checkpoint or INPUTS_MARKER in claim.args or claim.args.startswith(MARK)
+    return claim.has_checkpoint or claim.args.startswith((INPUTS_PREFIX, MARK))
 
 
 class InputLoader:

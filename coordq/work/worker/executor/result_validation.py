@@ -1,6 +1,6 @@
 """Has results validated by a second agent: `@agent.task(validate_by="reviewer")`.
 
-The result is saved as a checkpoint, a task `validate` is created for an agent of that role, and the
+The result is saved in Redis, a task `validate` is created for an agent of that role, and the
 run waits for it without holding a slot. When the task runs again its handler is not called: if the
 verdict is good, the saved result counts; if not, the attempt has failed, and the next one starts
 without checkpoint and steps. The id of the `validate` task follows from the result, so the same
@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
-from coordq.work.tasks.blobs.model import MARK as BLOB
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
@@ -24,18 +23,12 @@ if TYPE_CHECKING:
 TASK: Final = "validate"
 """The task of the second agent: `validate(task, args, result)` returns true, false, or
 {"ok": ..., "note": ...}."""
-MARK: Final = "$result"
 
 
 def saved_result(claim: Claim) -> bytes | None:
     """The result of an earlier run, as JSON, that waits for its validation; None without one."""
-    state = getattr(getattr(claim, "saved_state", None), "state", None)
-    if not isinstance(state, dict) or not isinstance(state.get(MARK), str):
-        return None
-    text: bytes = state[MARK].encode()
-    # A handler can write this key too, and must not point to the value of another task with it.
-    is_foreign = text.startswith(BLOB) and not text.startswith(BLOB + f'"{claim.id}.'.encode())
-    return None if is_foreign else text
+    saved = claim.saved_state
+    return saved.pending_result.encode() if saved and saved.pending_result else None
 
 
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:

@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Client
+from coordq import Client, Flow
 from coordq.engine import keys
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.result_refs import attach_inputs
+from coordq.work.tasks.task_builder import TaskBuilder
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
@@ -79,15 +82,14 @@ def test_inputs_are_loaded_before_arguments_are_checked(
 ) -> None:
     """Results of other tasks are inserted into the arguments."""
     lasting(new_thread_worker, tmp_path)
-    first = client.tasks.enqueue("echo", {"text": "a"})
-    second = client.tasks.enqueue("joined", {"parts": [1]})
-    broken = client.tasks.enqueue("broken")
-    for handle in (first, second):
-        handle.result(timeout=60)
-    wait_until(lambda: broken.get().state == "failed", what="the failure")
+    flow = Flow("inputs")
+    first = flow.task("echo", {"text": "a"})
+    second = flow.task("joined", {"parts": [1]}, key="second")
+    broken = flow.task("broken")
+    inputs = {"parts": [first, broken], "page": second, "why": broken.error}
+    flow.returns(flow.task("joined", inputs, if_failed="continue"))
 
-    refs = {"parts": [first.id, f"{broken.id}?"], "page": second.id, "why": f"{broken.id}!"}
-    found = client.tasks.run("joined", {"$from": refs}, wait_timeout=60)
+    found = client.flows.run(flow).result(timeout=60)
 
     assert found["parts"] == ["a", None]
     assert found["page"] == {"parts": [1], "page": None, "why": None}
@@ -103,8 +105,10 @@ def test_missing_input_fails_the_task_at_once(
     gone.result(timeout=60)
     client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), gone.id))
 
-    handle = client.tasks.enqueue("joined", {"$from": {"parts": [gone.id]}})
+    request = TaskBuilder(1).build("joined", {}, {})
+    client.engine.run(enqueue(request._replace(args=attach_inputs(b"{}", {"parts": [gone.id]}))))
 
-    wait_until(lambda: handle.get().state == "failed", what="the end")
-    assert (handle.get().reason, handle.get().attempt) == ("input-not-found", 1)
-    assert gone.id in (handle.get().error or {})["message"]
+    wait_until(lambda: client.tasks.get(request.id).state == "failed", what="the end")
+    task = client.tasks.get(request.id)
+    assert (task.reason, task.attempt) == ("input-not-found", 1)
+    assert gone.id in (task.error or {})["message"]

@@ -16,6 +16,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import UnrecognizedData, is_error
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.result_refs import attach_inputs
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from tests.claims import claim_of
 from tests.lua_keys import lua_key
@@ -46,7 +47,7 @@ def succeeded(client: Client, amount: int) -> list[str]:
 
 def claim_with_inputs(inputs: dict[str, Any], **args: Any) -> Claim:
     """Return a claim of a task whose arguments come from other tasks."""
-    return claim_of("n", args=json.dumps({"$from": inputs, **args}).encode())
+    return claim_of("n", args=attach_inputs(json.dumps(args).encode(), inputs))
 
 
 def claim_with_state(client: Client, **fields: str) -> Claim:
@@ -124,5 +125,5 @@ def test_missing_input_affects_only_the_task_that_needs_it(client: Client) -> No
 def test_plain_task_needs_no_inputs() -> None:
     """It must not cost a round trip."""
     assert not needs_inputs(claim_of("n", text="from"))
-    assert needs_inputs(claim_with_inputs({}))
+    assert needs_inputs(claim_with_inputs({"page": "a" * 22}))
     assert needs_inputs(replace(claim_of("n"), has_checkpoint=True))

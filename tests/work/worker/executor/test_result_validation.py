@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import textwrap
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +14,8 @@ from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
-from coordq.work.handlers.wait_state import SavedState
 from coordq.work.tasks.model import TaskState
-from coordq.work.worker.executor.result_validation import _verdict, saved_result
-from tests.claims import claim_of
+from coordq.work.worker.executor.result_validation import _verdict
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.waiting import wait_until
@@ -143,16 +140,6 @@ def test_result_survives_a_crash_during_its_validation(
 
     assert handle.result(timeout=60) == {"turn": 1, "good": True}
     assert len(turns(path)) == 1
-
-
-def test_checkpoint_of_a_handler_is_not_taken_for_a_saved_result() -> None:
-    """Both are kept in the same place."""
-    claim = claim_of("n")
-    states: tuple[Any, ...] = (None, [], {"result": "1"}, {"$result": 7})
-    for state in states:
-        assert saved_result(replace(claim, saved_state=SavedState(state))) is None
-
-    assert saved_result(replace(claim, saved_state=SavedState({"$result": "[1]"}))) == b"[1]"
 
 
 @pytest.mark.parametrize(
