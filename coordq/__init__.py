@@ -6,6 +6,7 @@ are in `coordq.errors`, and the helpers for tests in `coordq.testing`.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -239,4 +240,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted(__all__)
+    # freezegun reads every listed name of every module, after it has replaced `datetime`. That
+    # would import most of coordq with the fake classes, in any test suite that has it installed.
+    caller = sys._getframe(1).f_globals.get("__name__", "")  # noqa: SLF001 - a documented function
+    return sorted(globals() if caller.startswith("freezegun.") else __all__)

@@ -62,6 +62,12 @@ class InvalidSetting(InvalidInput):
     """An environment variable or an option has an unusable value. Correct or unset it."""
 
 
+class MissingExtra(InvalidSetting, ImportError):
+    """A feature needs an optional package. Install the extra that the message names."""
+
+    # Tools that go through all modules, such as pydoc and pkgutil, expect an ImportError.
+
+
 class InvalidArguments(InvalidInput):
     """Task arguments are not JSON, or do not fit the handler. Correct the call."""
 
@@ -524,9 +530,9 @@ def invalid_time(option: str, message: str) -> InvalidOption:
     return InvalidOption(message, code="invalid-time", option=option)
 
 
-def missing_extra(need: str, extra: str) -> InvalidSetting:
+def missing_extra(need: str, extra: str) -> MissingExtra:
     """The error for a package of an extra that is not installed. need: who needs which package."""
-    return InvalidSetting(f"{need}: pip install 'coordq[{extra}]'.")
+    return MissingExtra(f"{need}: pip install 'coordq[{extra}]'.")
 
 
 def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str = "") -> CoordqError:

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
+from typing import TYPE_CHECKING, Any
 
 from coordq.base import metrics
 from coordq.base.metrics import Labels, Metric
 from coordq.errors import missing_extra
 from coordq.interfaces.metrics.definitions import Sample
 
-try:
-    from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
-    from prometheus_client.registry import Collector
-except ImportError as missing:
-    raise missing_extra("Metrics need the package prometheus-client", "metrics") from missing
 
 
-class MetricsCollector(Collector):
+def _prometheus() -> Any:
+    """Imports the library on first use, so that `coordq.MetricsCollector` exists without it."""
+    try:
+        import prometheus_client
+    except ImportError as missing:
+        raise missing_extra("Metrics need the package prometheus-client", "metrics") from missing
+    return prometheus_client
+
+
+class MetricsCollector:
     """Exports what coordq measures in an application's own process, such as routing and plans.
 
     Register it once with `prometheus_client.REGISTRY.register(coordq.MetricsCollector())`. It
@@ -26,8 +32,11 @@ class MetricsCollector(Collector):
     it: their health port serves the same metrics.
 
     Raises:
-        InvalidSetting: If the extra `metrics` is not installed.
+        MissingExtra: If the extra `metrics` is not installed.
     """
+
+    def __init__(self) -> None:
+        _prometheus()
 
     def collect(self) -> Iterator[Family]:
         """Yields the metric families."""
@@ -35,7 +44,7 @@ class MetricsCollector(Collector):
             yield _family(metric, list(metric.series.items()))
 
 
-class _ScrapeCollector(Collector):
+class _ScrapeCollector:
     def __init__(self, samples: Iterable[Sample]) -> None:
         self._series: dict[Metric, list[tuple[Labels, Sequence[float]]]] = {}
         for metric, labels, value in samples:
@@ -47,15 +56,18 @@ class _ScrapeCollector(Collector):
 
 def render(samples: Iterable[Sample]) -> bytes:
     """Returns the samples and the metrics of this process in the text format of Prometheus."""
-    registry = CollectorRegistry()
+    prometheus = _prometheus()
+    registry = prometheus.CollectorRegistry()
     registry.register(_ScrapeCollector(samples))
     registry.register(MetricsCollector())
-    ProcessCollector(registry=registry)
-    return generate_latest(registry)
+    prometheus.ProcessCollector(registry=registry)
+    return bytes(prometheus.generate_latest(registry))
 
 
 def _family(metric: Metric, series: Iterable[tuple[Labels, Sequence[float]]]) -> Family:
-    family = Family(metric.name.removesuffix("_total"), metric.description, metric.kind)
+    family: Family = _prometheus().Metric(
+        metric.name.removesuffix("_total"), metric.description, metric.kind
+    )
     bounds = [*map(str, map(float, metric.buckets)), "+Inf"]
     for values, (*counts, total) in series:
         labels = {

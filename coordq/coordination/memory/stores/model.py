@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from coordq.base.vectors import dot_products
 from coordq.coordination.memory.model import MemoryEntry
 
 COLUMNS: Final = (
@@ -135,7 +137,7 @@ def rank_by_cosine(rows: Iterable[MemoryRow], query: bytes) -> list[tuple[Memory
     usable = [row for row in rows if any(row.vector) and len(row.vector) % (4 * size) == 0]
     matrix = unpack_vector(b"".join(row.vector for row in usable)).reshape(-1, size)
     starts = np.cumsum([0, *(len(row.vector) // (4 * size) for row in usable)])[:-1]
-    best = np.maximum.reduceat(np.vecdot(matrix, asked).max(axis=0), starts)
+    best = np.maximum.reduceat(dot_products(matrix, asked).max(axis=0), starts)
     valid = [hit for hit in zip(usable, best.tolist(), strict=True) if math.isfinite(hit[1])]
     return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))
 
@@ -155,10 +157,22 @@ def pack_vector(vectors: Any) -> bytes:
 
 def split_vector(packed: bytes) -> list[bytes]:
     """The vectors that were packed together. Each has length 1, so the squares count them."""
-    numbers = unpack_vector(packed)
-    count = round(float(numbers @ numbers)) if (abs(numbers) <= 1).all() else 1
+    numbers = read_numbers(packed)
+    count = round(math.hypot(*numbers) ** 2) if is_scaled(numbers) else 1
     size = len(packed) // count if count and len(numbers) % count == 0 else len(packed)
     return [packed[at : at + size] for at in range(0, len(packed), size or 1)]
+
+
+def read_numbers(packed: bytes) -> tuple[float, ...]:
+    """The numbers of a packed vector. Processes without numpy also move the vectors of others."""
+    if len(packed) % 4:
+        raise ValueError("a vector is cut off")
+    return struct.unpack(f"<{len(packed) // 4}f", packed)
+
+
+def is_scaled(numbers: Iterable[float]) -> bool:
+    """Whether all numbers can be part of a vector of length 1, which NaN cannot."""
+    return all(-1.0 <= number <= 1.0 for number in numbers)
 
 
 def unpack_vector(packed: bytes) -> Any:

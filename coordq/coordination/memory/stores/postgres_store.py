@@ -11,6 +11,7 @@ import os
 import re
 import struct
 import threading
+from array import array
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -29,7 +30,6 @@ from coordq.coordination.memory.stores.model import (
     RowFilter,
     rank_by_cosine,
     split_vector,
-    unpack_vector,
 )
 from coordq.coordination.memory.stores.terms import indexed_terms, query_terms
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
@@ -103,8 +103,14 @@ class _VectorDumper(Dumper):
     format = psycopg.pq.Format.BINARY
 
     def dump(self, obj: bytes) -> bytes:
-        numbers = unpack_vector(obj)
-        return struct.pack(">HH", len(numbers), 0) + bytes(numbers.astype(">f4").tobytes())
+        return struct.pack(">HH", len(obj) // 4, 0) + _swap_byte_order(obj)
+
+
+def _swap_byte_order(packed: bytes) -> bytes:
+    """Converts between our little-endian numbers and the big-endian ones of pgvector."""
+    numbers = array("f", bytes(packed))
+    numbers.byteswap()
+    return numbers.tobytes()
 
 
 class _PostgresConnection(psycopg.Connection[Any]):
@@ -384,7 +390,7 @@ def _rows(
         fields = list(found)
         fields[2], fields[10] = (fields[at].decode(errors="replace") for at in (2, 10))
         fields[6] = tuple(fields[6])
-        fields[12] = unpack_vector(fields[12]).byteswap().tobytes() if fields[12] else b""
+        fields[12] = _swap_byte_order(fields[12]) if fields[12] else b""
         rows.append(MemoryRow(*fields))
     return rows
 

@@ -22,6 +22,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordq.base import clock
+from coordq.base.vectors import dot_products
 from coordq.coordination.memory.stores.model import (
     ALL_ROWS,
     COLUMNS,
@@ -417,7 +418,7 @@ class VectorCache:
         for numbers in blocks:
             block = floats[: len(numbers)]
             np.copyto(block, numbers)
-            products.append(np.vecdot(block, query))
+            products.append(dot_products(block, query))
         owners, cosines = np.concatenate(keys), np.concatenate(products) * np.concatenate(scales)
         starts = np.flatnonzero(np.diff(owners, prepend=0))
         return CosineEstimates(owners[starts], np.maximum.reduceat(cosines, starts))

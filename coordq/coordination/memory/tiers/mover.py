@@ -24,8 +24,9 @@ from coordq.coordination.memory.search.rows import read_stored, to_row
 from coordq.coordination.memory.stores.model import (
     MemoryRow,
     MemoryStoreProtocol,
+    is_scaled,
+    read_numbers,
     split_vector,
-    unpack_vector,
 )
 from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
@@ -268,6 +269,6 @@ def _cold_row(_id: str, stored: StoredEntry) -> MemoryRow:
         raise ValueError("a name contains NUL")
     size = len(row.vector)
     fits = size and size % 4 == 0 and len(split_vector(row.vector)[0]) <= VECTOR_BYTES_MAX
-    if fits and "\0" not in row.embedder and (abs(unpack_vector(row.vector)) <= 1).all():
+    if fits and "\0" not in row.embedder and is_scaled(read_numbers(row.vector)):
         return row
     return replace(row, embedder="", vector=b"")

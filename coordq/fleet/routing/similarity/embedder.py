@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
 
+from coordq.base.vectors import require_numpy
 from coordq.errors import CoordqError, InvalidSetting
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
 from coordq.fleet.routing.similarity.sentence_encoder import SentenceEncoder, installed
@@ -63,13 +64,14 @@ def choose(embedder: Embedding = None) -> Embedder:
 
     Raises InvalidSetting for an unknown name, or one whose extra or model cannot be loaded.
     """
-    if embedder is None or embedder == LexicalEmbedder.name:
-        return LexicalEmbedder()
     if embedder == SentenceEncoder.name:
         return SentenceEncoder()
+    if isinstance(embedder, str) and "/" in embedder:
+        return SentenceEncoder(embedder)
+    require_numpy()  # after the models, whose error names an extra that includes it
+    if embedder is None or embedder == LexicalEmbedder.name:
+        return LexicalEmbedder()
     if isinstance(embedder, str):
-        if "/" in embedder:
-            return SentenceEncoder(embedder)
         raise InvalidSetting(
             f"There is no embedder {embedder!r}. Use {', '.join(NAMES)}, the name of a fastembed "
             "model, or a function.",

@@ -15,6 +15,8 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.base.vectors import dot_products
+
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
@@ -102,7 +104,7 @@ def cosines(rows: Matrix, query: Matrix, inverses: NDArray[Any]) -> NDArray[Any]
     """The cosine of each row; inverses: 1 / (product of the lengths)."""
     import numpy as np
 
-    found: NDArray[Any] = np.vecdot(rows, query) * inverses
+    found: NDArray[Any] = dot_products(rows, query) * inverses
     found *= _ONE
     np.rint(found, out=found)
     found /= _ONE
@@ -174,7 +176,7 @@ class VectorSearch(VectorMatrix):
         query, inverse = whole(vector)
         inverses = self._inverse[:held] * inverse
         if len(query) > _SHORT:
-            most = np.vecdot(self._block_lengths[:held], _block_lengths(query)) * inverses
+            most = dot_products(self._block_lengths[:held], _block_lengths(query)) * inverses
             left = np.nonzero(most >= least - _TOLERANCE)[0].tolist()
             if len(left) <= _SINGLE_MAX:
                 scored = [
