@@ -33,8 +33,9 @@ class InProcessWorker:
 
     It is the code of `coordq worker` with one child, in threads: handlers see what the test has
     patched, and `fake://` works. Async handlers run on an event loop of the worker, not on the
-    test's. It changes neither signal handlers nor logging, and fires no schedules. A handler that
-    blocks for ever cannot be killed; its task is given back and its thread left behind.
+    test's. It changes neither signal handlers nor logging, and fires no schedules. A sync handler
+    that ignores its timeout or a cancel cannot be killed. It keeps its slot until it returns, and
+    the worker logs a warning. At the end of the block, its thread is left behind.
 
     Args:
         client: The worker uses the same Redis, namespace and store, with connections of its own.

@@ -19,12 +19,14 @@ pytestmark = pytest.mark.integration
 
 PROGRAM = """
 import threading
+import time
 from flask import g
+from coordq import Context
 from coordq.testing import run_burst
 from coordq.work.worker.executor.loader import load
 from sqlalchemy import text
 from store import create_app
-from store_tasks import get_session, own_context
+from store_tasks import get_session
 
 (agent,) = load(["store_tasks.py"])
 app, both, errors = create_app(), threading.Barrier(2), []
@@ -41,16 +43,13 @@ async def fail() -> None:
     agent.middleware[0].app.teardown_appcontext_funcs.append(errors.append)
     raise KeyError
 
-timed_out, ended = threading.Event(), threading.Event()
-
 @agent.task(timeout=0.5, max_attempts=1)
-@own_context()
-def slow() -> None:
+def slow(ctx: Context) -> None:
     get_session().execute(text("insert into orders values ('first half')"))
-    timed_out.wait(60)
+    while not ctx.cancelled:
+        time.sleep(0.1)
     get_session().execute(text("insert into orders values ('second half')"))
     get_session().commit()
-    ended.set()
 
 placed = app.test_client().post("/orders", data={"email": "ada"}).json["task"]
 pair = [remember.enqueue(client, n) for n in (1, 2)]
@@ -65,8 +64,6 @@ assert [type(one) for one in errors if one] == [KeyError]
 
 slow.enqueue(client)
 run_burst(client, agent)
-timed_out.set()
-assert ended.wait(60)
 """
 
 

@@ -75,7 +75,7 @@ async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Gives a run its own thread for `sync_to_async` and the async ORM, if it uses them.
 
     This is `async with ThreadSensitiveContext()`, except that it does not wait for the thread at
-    the end: a query that hangs must not delay a timeout.
+    the end: that would block the event loop if a query hangs.
     """
     context = ThreadSensitiveContext()  # type: ignore[no-untyped-call,unused-ignore]
     SyncToAsync.thread_sensitive_context.set(context)

@@ -56,6 +56,11 @@ def explain_task(
         stalled = {one.name for one in workers if one.info.get("state") == "stalled"}
         if str(task.worker).rpartition("/")[0] in stalled:
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
+        if any(task.id in _stuck_tasks(worker) for worker in workers):
+            sentence += (
+                " It should have ended, but its handler is stuck in a thread. It keeps its slot and"
+                " limits until that thread or its process has ended."
+            )
     if task.state is TaskState.FAILED and not details.retention.outcome_only:
         sentence += _how_to_retry(task)
     return sentence + _explain_retention(task, details.retention) if task.state.ended else sentence
@@ -317,6 +322,11 @@ def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
     return [one for one in agents if isinstance(one, dict)] if isinstance(agents, list) else []
 
 
+def _stuck_tasks(worker: WorkerView) -> list[object]:
+    children = [child for child in _list_field(worker.info, "children") if isinstance(child, dict)]
+    return [task_id for child in children for task_id in _list_field(child, "stuck")]
+
+
 def _queues_of(worker: WorkerView) -> list[str]:
     return [str(name) for name in worker.info.get("queues", [])]
 
@@ -325,8 +335,8 @@ def _task_names(worker: WorkerView) -> set[str]:
     return {str(name) for agent in _agents_of(worker) for name in _list_field(agent, "tasks")}
 
 
-def _list_field(agent: dict[str, object], key: str) -> list[object]:
-    value = agent.get(key, [])
+def _list_field(facts: Mapping[str, object], key: str) -> list[object]:
+    value = facts.get(key, [])
     return value if isinstance(value, list) else []
 
 

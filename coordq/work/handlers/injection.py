@@ -29,6 +29,7 @@ from types import SimpleNamespace, TracebackType
 from typing import Annotated, Any, Final, Literal
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import current_claims
 from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 
@@ -405,6 +406,7 @@ class _WorkerScopedValue:
         return await asyncio.shield(self._ready)
 
     async def _hold_open(self) -> None:
+        current_claims.set(())  # or the run that needed it first would wait for its thread
         try:
             async with contextlib.AsyncExitStack() as stack:
                 try:

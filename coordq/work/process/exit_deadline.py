@@ -33,7 +33,7 @@ def set_on_signal(number: signal.Signals, limit_s: float) -> None:
     _null_device()  # now: later there may be no file descriptor left
 
     def handle(received: int, frame: FrameType | None) -> None:
-        _set(limit_s)
+        set_after(limit_s)
         if callable(previous):
             previous(received, frame)
 
@@ -47,7 +47,7 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
     def watch() -> None:
         while os.getppid() == parent_pid:
             time.sleep(PARENT_CHECK_S)
-        _set(limit_s)
+        set_after(limit_s)
 
     BackgroundTasks.start_thread(watch)
     set_alarm_on_parent_exit()
@@ -61,7 +61,7 @@ def cancel() -> None:
         faulthandler.cancel_dump_traceback_later()
 
 
-def _set(limit_s: float) -> None:
+def set_after(limit_s: float) -> None:
     """Set the deadline, unless there is an earlier one. faulthandler's timer needs no GIL."""
     global _deadline  # noqa: PLW0603 - a process has one deadline
     if (deadline := clock.monotonic() + limit_s) < _deadline:

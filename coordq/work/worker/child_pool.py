@@ -13,6 +13,7 @@ import os
 import random
 import signal
 import weakref
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from operator import add
@@ -29,7 +30,7 @@ from coordq.work.process.redis_outages import call_until_answered
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker import agent_counters
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
-from coordq.work.worker.ipc import Message
+from coordq.work.worker.ipc import Message, load_call
 from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import (
     BUCKETS,
@@ -149,6 +150,8 @@ class ChildPool:
         )
         self._generation += 1
         self.children.append(child)
+        if any(other.stuck for other in self.children):
+            self._reserve_slots(index)
         self._background.start(self._watch(child))
         if self._end is not None:  # the pool was closed while the process was being started
             self._end(child)
@@ -168,7 +171,7 @@ class ChildPool:
         listening.cancel()
         await self._on_child_exit(child, code)
 
-    async def _listen(self, child: ChildProcess) -> None:
+    async def _listen(self, child: ChildProcess) -> None:  # noqa: C901 - one case for each event
         async for message in child.messages():
             match message.get("event"):
                 case "ready":
@@ -184,7 +187,24 @@ class ChildPool:
                 case "retiring":
                     _log.info("child %d is replaced: %s", child.index, message["reason"])
                     await self.replace(child)
+                case "stuck":
+                    child.stuck = message
+                    self._reserve_slots(child.index)
+                case "call-after-exit":
+                    child.calls_after_exit.append(load_call(message["call"]))
             self._on_message(child, message)
+
+    def _reserve_slots(self, index: int) -> None:
+        """Tell a child how many of its slots the stuck children that it replaces still use."""
+        children = [child for child in self.children if child.index == index]
+        reports = [child.stuck for child in children if child.stuck]
+        tasks = sum(report["tasks"] for report in reports)
+        listeners: Counter[str] = Counter()
+        for report in reports:
+            listeners.update(report["listeners"])
+        for child in children:
+            if not child.stuck:
+                child.send({"do": "reserve", "tasks": tasks, "listeners": listeners})
 
     # -- ending --------------------------------------------------------------------------------
 
@@ -197,11 +217,15 @@ class ChildPool:
         self.children.remove(child)
         if self.closing:
             self._on_change()  # before the release, which waits for Redis without a limit
+        for call in child.calls_after_exit:
+            await self.call_until_answered(call)
         if not clean and not child.load_error:
             how, tasks = describe_exit(code), pluralize(len(claims), "task")
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)
+        if child.stuck:
+            self._reserve_slots(child.index)
         if child.load_error:
             self.failure = child.load_error
         self._on_change()

@@ -14,6 +14,7 @@ from typing import Any
 
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine.call import Call
 from coordq.work.process.main_process import awaited_pids, kill_group
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.settings import WorkerSettings
@@ -66,6 +67,10 @@ class ChildProcess:
         """It has sent "bye": an exit code of 0 is intended."""
         self.cancels_sent: set[str] = set()
         """Reason and claim of each cancel that it was sent."""
+        self.stuck: Message | None = None
+        """Its last message "stuck", if a handler in it did not stop."""
+        self.calls_after_exit: list[Call[None]] = []
+        """They store the outcomes of handlers whose threads end only with the process."""
         self._process: subprocess.Popen[bytes]
         self._ipc: IPCConnection | None = None
 
@@ -182,6 +187,7 @@ class ChildProcess:
             "pid": self.pid,
             "state": "stalled" if self.stalled else str(self.phase),
             "running": running,
+            **({"stuck": self.stuck["ids"]} if self.stuck else {}),
         }
 
 

@@ -10,6 +10,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "drain"}` | claim nothing more, finish what runs, exit |
 | `{"do": "stop"}` | cancel what runs, give it back, exit |
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
+| `{"do": "reserve", "tasks": n, "listeners": {...}}` | stuck predecessors use these slots |
 | `{"do": "check", "round": n}` | burst: report when you are idle |
 
 | from the child | means |
@@ -19,6 +20,8 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
+| `{"event": "stuck", "ids": [...], "tasks": n, "listeners": {...}}` | stuck tasks, slots in use |
+| `{"event": "call-after-exit", "call": {...}}` | an outcome to store once its threads are gone |
 | `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
 | `{"event": "shutdown"}` | RQ's command: drain the whole worker |
 | `{"event": "bye"}` | it exits as planned |
@@ -29,11 +32,13 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
 from coordq.base.json_fields import read_json
+from coordq.engine.call import Call
 
 LINE_MAX: Final = 4 * 1024 * 1024
 """Bytes; enough for a child with thousands of task names."""
@@ -53,6 +58,19 @@ def parse(line: bytes) -> Message | None:
 def encode(message: Message) -> bytes:
     """A message as a line."""
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+
+
+def dump_call(call: Call[Any]) -> Message:
+    """A call of a script as JSON, for the other process to make."""
+    args = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in call.args]
+    encoded = [b64encode(arg).decode() for arg in args]
+    return {"script": call.script, "shard": call.shard, "args": encoded, "paged": call.paged}
+
+
+def load_call(dumped: Message) -> Call[None]:
+    """The inverse of `dump_call`. The reply of the call is ignored."""
+    args = tuple(b64decode(arg) for arg in dumped["args"])
+    return Call(dumped["script"], dumped["shard"], args, lambda _: None, paged=dumped["paged"])
 
 
 def receive(sock: socket.socket) -> Message | None:

@@ -42,6 +42,8 @@ class JudgeHandlers:
             threads=2 * concurrency,
             slots=concurrency,
         )
+        # Nobody replaces a judge's process, so a few hung answers would stop it from voting.
+        self._executor.threads.stop_waiting()
         self._task_slots = asyncio.Semaphore(concurrency)
         self._judge_slots = asyncio.Semaphore(concurrency)
         self._numbers = itertools.count(1)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from functools import cached_property
@@ -52,13 +52,25 @@ def _prefetch_size(slots: int, mean_s: float) -> int:
 class _ListenerQueue:
     """The waiting messages of one listener, and how many are being handled."""
 
-    __slots__ = ("alone", "blocked", "is_ready", "mean_s", "most", "running", "slots", "waiting")
+    __slots__ = (
+        "alone",
+        "blocked",
+        "in_predecessors",
+        "is_ready",
+        "mean_s",
+        "most",
+        "running",
+        "slots",
+        "waiting",
+    )
 
     def __init__(self, listener: Listener, slots: int) -> None:
         self.most = listener.concurrency or slots + BLOCKED_MAX
         self.slots = min(slots, self.most)
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
+        self.in_predecessors = 0
+        """How many of the running ones are in stuck children which this one replaces."""
         self.blocked = 0
         """How many of the running ones wait for room or for an answer, and so hold no slot."""
         self.alone: MessageClaim | None = None
@@ -156,6 +168,23 @@ class MessageDispatcher:
     def room_of(self, listener: Listener) -> int:
         """How many more messages a listener may get, if the child has room for them."""
         return self._queues[listener.name].room()
+
+    def slots_in_use(self) -> dict[str, int]:
+        """How many slots each listener takes in this process."""
+        return {
+            name: queue.running - queue.blocked - queue.in_predecessors
+            for name, queue in self._queues.items()
+        }
+
+    def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
+        """Count the `slots_in_use` of stuck children as if their messages ran here."""
+        for name, queue in self._queues.items():
+            change = slots.get(name, 0) - queue.in_predecessors
+            queue.in_predecessors += change
+            queue.running += change
+            self._free_slots -= change
+            self._update_ready(queue)
+        self.start_ready()
 
     def add(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         """Queue a message, a critical one before the others. Call `start_ready` after the last."""

@@ -19,6 +19,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.terminal import printable
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
 from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable
 from coordq.fleet.bus.calls.receive import (
     CRASHED,
@@ -178,6 +179,30 @@ class MessageConsumer:
     def busy(self) -> bool:
         """Whether messages are waiting or being handled."""
         return self._dispatcher.busy
+
+    @property
+    def running_keys(self) -> Collection[str]:
+        """The keys of the messages that are being handled."""
+        return self._dispatcher.running.keys()
+
+    def slots_in_use(self) -> dict[str, int]:
+        """How many slots each listener takes in this process."""
+        return self._dispatcher.slots_in_use()
+
+    def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
+        """Leave the slots unused that listeners still take in stuck children."""
+        self._dispatcher.set_held_by_predecessors(slots)
+        for consumer in self._consumers:
+            consumer.schedule_fetch()  # no wake-up announces the retry of a predecessor's message
+
+    def withhold_verdicts(self) -> None:
+        """Settle no more messages, but keep their verdicts for `withheld_calls`."""
+        for consumer in self._consumers:
+            consumer.withholds_verdicts = True
+
+    def withheld_calls(self) -> list[Call[Any]]:
+        """The calls that settle the messages which have ended since `withhold_verdicts`."""
+        return [call for consumer in self._consumers for call in consumer.withheld_calls()]
 
     def _read_mailboxes_of_others(self, names: Iterable[str]) -> None:
         names = tuple(names)

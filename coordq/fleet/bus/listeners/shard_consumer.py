@@ -18,6 +18,7 @@ from uuid import uuid4
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.call import Call
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
 from coordq.fleet.bus.calls.receive import (
@@ -87,6 +88,9 @@ class ShardConsumer:
         self._refusals = RefusalBackoff(_log)
         self._nonces = _nonces()
         self._verdicts: list[tuple[str, ReceivedEntry, int, str]] = []
+        self.withholds_verdicts = False
+        """New verdicts are not sent, but kept for `withheld_calls`."""
+        self._withheld: list[tuple[str, ReceivedEntry, int, str]] = []
         self._fetch_wanted = True
         """There may be messages to take."""
         self._wakeup = asyncio.Event()
@@ -98,7 +102,7 @@ class ShardConsumer:
             groups=groups.settings,
             room=room,
             room_of=room_of,
-            on_wakeup=self._schedule_fetch,
+            on_wakeup=self.schedule_fetch,
             on_refusal=self._pause,
         )
         self._due: asyncio.TimerHandle | None = None
@@ -143,10 +147,26 @@ class ShardConsumer:
         self, verdict: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
     ) -> None:
         """Queue the verdict on an entry, see `Settlement`."""
+        if self.withholds_verdicts:
+            self._withheld.append((verdict, received, delay_ms, reason))
+            return
         self._verdicts.append((verdict, received, delay_ms, reason))
         if verdict != "a":
             self._fetch_wanted = True  # to learn when it is due again
         self._wakeup.set()
+
+    def withheld_calls(self) -> Iterator[Call[ReceiveResult]]:
+        """The calls that send the verdicts which were withheld."""
+        for settlement in _settlements(self._withheld):
+            yield ack_and_receive(
+                self.shard,
+                self._name,
+                [],
+                limit=0,
+                nonce=next(self._nonces),
+                settlements=[settlement],
+                listener_limits={},
+            )
 
     async def flush(self) -> None:
         """Wait until Redis has all verdicts that were queued."""
@@ -158,7 +178,7 @@ class ShardConsumer:
         """Read these mailboxes as well, in place of the former ones."""
         self._others_mailboxes = tuple(sorted(names))
         self._wakeup_waiter.watch(self._others_mailboxes)
-        self._schedule_fetch()
+        self.schedule_fetch()
 
     def wake(self) -> None:
         """Take more messages: there is room."""
@@ -250,9 +270,10 @@ class ShardConsumer:
         if self._due is not None:
             self._due.cancel()
         loop = asyncio.get_running_loop()
-        self._due = loop.call_later(due_ms / 1000 + 0.001, self._schedule_fetch)
+        self._due = loop.call_later(due_ms / 1000 + 0.001, self.schedule_fetch)
 
-    def _schedule_fetch(self) -> None:
+    def schedule_fetch(self) -> None:
+        """Look for messages soon, without waiting for a wake-up."""
         self._fetch_wanted = True
         self._wakeup_waiter.disable()
         self._wakeup.set()

@@ -1,8 +1,8 @@
 """Collects tasks for handlers that take batches: one call, with a result for each task.
 
 A task waits for its batch in its own run, so it is stopped like any other. Before the call it is
-removed from the batch; during the call its outcome is reported at once, and the result that the
-call returns for it is dropped. A call that no task waits for any more is stopped.
+removed from the batch; during the call it keeps its slot and limits until the call has ended, and
+its result is dropped. A call is stopped when all of its tasks are.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from coordq.work.tasks.progress import Progress
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import BatchResultCountMismatch
+from coordq.work.worker.executor.run_threads import RunThreads
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
@@ -50,7 +51,7 @@ class _BatchItem:
 class _PendingBatch:
     """A batch that is being collected or handled."""
 
-    __slots__ = ("bytes", "items", "run", "timer")
+    __slots__ = ("bytes", "ended", "items", "run", "timer")
 
     def __init__(self) -> None:
         self.items: list[_BatchItem] = []
@@ -58,6 +59,7 @@ class _PendingBatch:
         self.timer: asyncio.TimerHandle | None = None
         self.run: Execution | None = None
         """The call, once it has begun."""
+        self.ended = asyncio.Event()
 
 
 class _BatchReporter:
@@ -89,12 +91,14 @@ class TaskBatcher:
         context: Callable[..., Context],
         *,
         reporter: ReporterProtocol,
+        threads: RunThreads,
         concurrency: int,
         grace_s: float,
     ) -> None:
         self._middleware = middleware
         self._context = context
         self._reporter = reporter
+        self._threads = threads
         self._concurrency = concurrency
         self._grace_s = grace_s
         self._open: dict[str, _PendingBatch] = {}
@@ -110,6 +114,9 @@ class TaskBatcher:
             return await item.result
         except asyncio.CancelledError:
             self._remove(pending, item)
+            if pending.run is not None and item in pending.items:  # the call still works on it
+                with run.no_repeated_cancellation():
+                    await pending.ended.wait()
             raise
 
     async def close(self) -> None:
@@ -160,6 +167,8 @@ class TaskBatcher:
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
         try:
             results = await self._results(run, items)
+            run.end()
+            await self._threads.wait(run)
         except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
             if not run.is_current:
                 raise
@@ -167,6 +176,7 @@ class TaskBatcher:
             results = [BatchItemResult(error=error)] * len(items)
         finally:
             run.close()
+            pending.ended.set()
         for item, result in zip(items, results, strict=True):
             if not item.result.done():
                 item.result.set_result(result)

@@ -4,6 +4,13 @@ Started as `python -m <this module> <name> <socket fd> <claim table fd>`, as a
 new process, not a fork. It shows that it is alive by a tick in the claim table. When its parent has
 died it gives its claims back and exits. When the parent gets no answer from Redis, it claims
 nothing more after half a lease, and cancels what runs before a lease can expire.
+
+A thread that does not stop when its run is cancelled (`run_threads.py`) ends with the process:
+
+1. The child claims nothing more and asks for a successor, which gets the slots that are not in use.
+2. The other handlers may finish within the drain timeout. Then they are cancelled and given back.
+3. CancelledError is raised in the remaining threads, so that their `finally` blocks run.
+4. The parent stores the outcomes of those that still run, once the process has ended.
 """
 
 from __future__ import annotations
@@ -35,6 +42,7 @@ from coordq.work.process.outbox_relay import flush_outboxes
 from coordq.work.process.redis_outages import last_call
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.blobs.stores import has_store
+from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
@@ -46,7 +54,11 @@ from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
-from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.executor.containment.process_exit import (
+    exit_now,
+    force_exit_later,
+    kill_subprocesses,
+)
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.executor import Executor
@@ -61,7 +73,7 @@ from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.settings import WorkerSettings, claimant_names
-from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 
 if TYPE_CHECKING:
     from coordq.fleet.breakers.services import BreakerReporter
@@ -73,7 +85,15 @@ STOP_S: Final = 5.0
 """How long a child that is told to stop waits for its cancelled handlers."""
 TERM_EXIT_S: Final = 10.0
 """So long after TERM and the drain timeout a child exits; a parent that ends kills it earlier."""
-PROBE_PAUSE_S: Final = 0.05
+FINALLY_S: Final = 2.0
+"""How long interrupted threads may take for their `finally` blocks."""
+LAST_COMMIT_S: Final = 0.5
+"""How long a child that stops waits for Redis to store the outcomes of its last runs."""
+END_HOOKS_S: Final = 15.0
+"""How long runs may then take to close their dependencies and to call their hooks."""
+INTERRUPTED_EXIT_S: Final = 30.0
+"""So long after it has interrupted threads a child exits, even if that has left a lock held."""
+POLL_S: Final = 0.05
 MEMORY_CHECK_TICKS: Final = 4
 """Ticks between two checks of the memory."""
 
@@ -99,7 +119,16 @@ class ChildMain:
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._stop_s = STOP_S
+        self._is_orphan = False
+        self._is_recycled = False
+        """It drains because of `max_tasks` or `max_rss_mb`."""
+        self._stuck_since: float | None = None
+        """Since when runs have been stuck, in monotonic seconds; None while none is."""
+        self._stuck_report: Message | None = None
+        """What it has last told its parent about them."""
+        self._reservation: Message | None = None
+        """The parent's last message "reserve"."""
+        self._is_serving = False
         self._cut_off: set[int] = set()
         """Shards that have not answered a heartbeat for nearly a lease."""
         self._ticks = 0
@@ -137,6 +166,8 @@ class ChildMain:
         self._tick()
         self._parent.send(self._ready_message())
         if not self._closing.is_set():
+            self._is_serving = True
+            self._reserve_slots()
             for consumer in self._consumers:
                 await consumer.start()
             if self._messages:
@@ -187,6 +218,7 @@ class ChildMain:
             engine=lambda: engine,
             slots=settings.concurrency,
         )
+        self._executor.threads.watch_loop()
         await self._executor.boot()
         handlers = self._executor.handlers
         if self._metrics:
@@ -312,11 +344,11 @@ class ChildMain:
             self._handle(message)
         if not self._stopping.is_set():
             _log.warning("the parent process has died: giving all claims back")
-        self._stop_s = ORPHAN_S
+        self._is_orphan = True
         self._stopping.set()
         self._closing.set()
 
-    def _handle(self, message: Message) -> None:
+    def _handle(self, message: Message) -> None:  # noqa: C901 - one case for each command
         match message.get("do"):
             case "cancel":
                 active = self._slots.active.get(str(message.get("member")))
@@ -333,6 +365,20 @@ class ChildMain:
                 self._executor.log_stacks()
             case "check":
                 self._background.start(self._report_idle(int(message["round"])))
+            case "reserve":
+                self._reservation = message
+                self._reserve_slots()
+
+    def _reserve_slots(self) -> None:
+        """Leave the slots unused that the stuck children before this one still use."""
+        if self._reservation is None or not self._is_serving:
+            return
+        self._slots.held_by_predecessors = self._reservation["tasks"]
+        self._slots.update_waiters()
+        for consumer in self._consumers:
+            consumer.request_claim()  # no wake-up announces the retry of a predecessor's task
+        if self._messages:
+            self._messages.set_held_by_predecessors(self._reservation["listeners"])
 
     async def _report_idle(self, number: int) -> None:
         """Burst: wait until nothing is held and claims find nothing, then tell the parent."""
@@ -346,7 +392,7 @@ class ChildMain:
             if not any(got) and not self._slots.busy:
                 break
             if -1 in got:
-                await asyncio.sleep(PROBE_PAUSE_S)
+                await asyncio.sleep(POLL_S)
         self._parent.send({"event": "idle", "round": number, "started": self._runner.started})
 
     def _on_failure(self, error: BaseException) -> None:
@@ -359,7 +405,11 @@ class ChildMain:
     def _on_start(self) -> None:
         self._runner.write_counters()
         if self._recycling.reached(self._runner.started):
-            self._retire(f"it has started {self._runner.started} tasks")
+            self._recycle(f"it has started {self._runner.started} tasks")
+
+    def _recycle(self, reason: str) -> None:
+        self._is_recycled = True
+        self._retire(reason)
 
     def _retire(self, reason: str) -> None:
         """Ask the parent for a successor, and drain."""
@@ -383,7 +433,43 @@ class ChildMain:
             self._messages.cancel_expired()
             self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
-            self._retire(reason)
+            self._recycle(reason)
+        if not self._runner.withholds_outcomes:  # from then on, threads outlive their runs
+            self._check_stuck_runs()
+
+    def _check_stuck_runs(self) -> None:
+        """Retire if a run is stuck, and stop when the others have ended or had their time."""
+        stuck = self._executor.threads.stuck_keys()
+        self._report_stuck(stuck)
+        if not stuck:
+            self._stuck_since = None
+            return
+        self._retire("a handler is stuck in a thread")
+        self._stuck_since = self._stuck_since or clock.monotonic()
+        is_overdue = clock.monotonic() - self._stuck_since >= self._settings.drain_timeout_s
+        if is_overdue or self._running_keys() <= self._executor.threads.blocked_keys():
+            self._stopping.set()
+
+    def _report_stuck(self, stuck: set[str]) -> None:
+        """Tell the parent which tasks are stuck, and which slots a successor cannot use yet."""
+        if not stuck and self._stuck_report is None:
+            return
+        report = {
+            "event": "stuck",
+            "ids": [active.claim.id for key, active in self._slots.active.items() if key in stuck],
+            "tasks": self._slots.in_use,
+            "listeners": self._messages.slots_in_use() if self._messages else {},
+        }
+        if report != self._stuck_report:
+            self._stuck_report = report
+            self._parent.send(report)
+
+    def _running_keys(self) -> set[str]:
+        """The keys of the tasks and messages that have no outcome yet."""
+        keys = {key for key, active in self._slots.active.items() if not active.ended}
+        if self._messages:
+            keys.update(self._messages.running_keys)
+        return keys
 
     def _check_confirmation(self, shard: int) -> None:
         """Cancel what runs on a shard that has not answered a heartbeat for nearly a lease."""
@@ -408,18 +494,63 @@ class ChildMain:
             consumer.drain()
         if self._messages:
             self._messages.drain()
-        self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
+        if not self._is_recycled:  # its successor could give the same task back, and so on for ever
+            self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
         emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
         stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
         await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         if not emptied.done():
-            self._runner.cancel_all("shutdown")
-            if self._messages:
-                self._messages.cancel_all("shutdown")
-            await asyncio.wait({emptied}, timeout=self._stop_s)
+            await self._stop_handlers(emptied)
         if not emptied.done() or not emptied.result():
             emptied.cancel()
+            await self._give_up_claims()
+
+    async def _stop_handlers(self, emptied: asyncio.Future[bool]) -> None:
+        """Cancel all handlers, and interrupt the threads that go on regardless."""
+        self._runner.cancel_all("shutdown")
+        if self._messages:
+            self._messages.cancel_all("shutdown")
+
+        def has_nothing_to_wait_for() -> bool:
+            stuck = self._executor.threads.stuck_keys()
+            return emptied.done() or (bool(stuck) and self._running_keys() <= stuck)
+
+        await _wait_until(has_nothing_to_wait_for, ORPHAN_S if self._is_orphan else STOP_S)
+        await self._end_threads()
+        if not self._runner.withholds_outcomes:
+            await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
+
+    async def _end_threads(self) -> None:
+        """Interrupt the threads that runs wait for, and get the outcomes of these runs."""
+        threads = self._executor.threads
+        if not threads.interrupt():
+            return
+        exit_deadline.set_after(INTERRUPTED_EXIT_S)
+        kill_subprocesses()  # they would outlive the claim, and a thread may be waiting for one
+        if await _wait_until(lambda: not self._running_keys(), FINALLY_S):
+            return
+        if self._is_orphan:
+            threads.stop_waiting()
+            return
+        self._runner.withholds_outcomes = True
+        if self._messages:
+            self._messages.withhold_verdicts()
+        stuck = threads.stuck_keys()
+        threads.stop_waiting()
+        await _wait_until(lambda: stuck.isdisjoint(self._running_keys()), END_HOOKS_S)
+
+    async def _give_up_claims(self) -> None:
+        """Leave the remaining claims to the parent, which knows when this process has ended."""
+        calls = self._messages.withheld_calls() if self._messages else []
+        for active in self._slots.active.values():
+            self._slots.set_phase(active, ClaimPhase.WAITING)  # this exit is not its crash
+            if active.outcome is not None:
+                calls.append(finish(shard_of(active.claim.id), [active.outcome]))
+        for call in calls:
+            self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
+        # The parent releases nothing after a child that has ended in good order without claims.
+        if self._is_orphan or not self._slots.active:
             await self._release_rest()
 
     async def _wait_until_empty(self) -> bool:
@@ -443,7 +574,6 @@ class ChildMain:
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
 
     async def _close(self) -> int:
-        stuck = self._slots.busy or (self._messages and self._messages.busy)
         self._background.cancel()
         for consumer in self._consumers:
             await consumer.close()
@@ -457,7 +587,7 @@ class ChildMain:
             self._metrics.report()
         self._parent.send({"event": "bye"})
         await self._parent.flush()
-        if stuck:
+        if self._running_keys():
             self._exit_process()
         await self._executor.close()
         await self._clients.close()
@@ -467,6 +597,14 @@ class ChildMain:
     def _exit_process(self) -> None:
         """Exit at once: handlers that did not stop would keep the process alive."""
         exit_now(int(self._failed))
+
+
+async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
+    """Wait until a condition holds or the time is over. Returns whether it holds."""
+    deadline = clock.monotonic() + timeout_s
+    while not condition() and clock.monotonic() < deadline:  # noqa: ASYNC110 - only at the exit
+        await asyncio.sleep(POLL_S)
+    return condition()
 
 
 def _declared_schedules(agents: list[Agent]) -> dict[str, str]:

@@ -46,8 +46,8 @@ from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.execution import SUSPENDED
+from coordq.work.worker.executor.run_threads import RunThreads
 from coordq.work.worker.executor.spending import SpendingRecorder
-from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import Edge, PlannedStep
@@ -70,7 +70,7 @@ class ContextBackend:
     def __init__(
         self,
         engine: Callable[[], AsyncEngine],
-        threads: ThreadPool,
+        threads: RunThreads,
         *,
         stop: Callable[[str, str], Any],
     ) -> None:

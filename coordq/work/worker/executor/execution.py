@@ -10,9 +10,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.terminal import printable
 from coordq.work.tasks.stored_error import is_own_frame
 
 if TYPE_CHECKING:
@@ -103,6 +106,12 @@ class Execution:
         """Note that the handler has ended. If it was not stopped before, it cannot be now."""
         self.ended = self.reason is None
 
+    def end(self) -> None:
+        """Note that the outcome is decided, and tell threads that the handler has left to stop."""
+        self.ended = True
+        if self.ctx is not None:
+            self.ctx.stop()
+
     def stop(self, reason: str) -> bool:
         """Stop the run. False if it is too late."""
         if self.ended or (reason == SUSPENDED and self.is_current):
@@ -123,8 +132,21 @@ class Execution:
             _log.warning("task %s (%s) does not stop", self.claim.id, self.claim.name)
         self._cancellations += 1
         self.task.cancel()
+        self._cancel_again_later()
+
+    def _cancel_again_later(self) -> None:
         self._stop_timer()
         self._timer = self.task.get_loop().call_later(self._grace_s, self._cancel)
+
+    @contextmanager
+    def no_repeated_cancellation(self) -> Iterator[None]:
+        """Do not cancel a stopped run again in this block, where it waits for its code to end."""
+        was_stopped = self.reason is not None
+        if was_stopped:
+            self._stop_timer()
+        yield
+        if was_stopped:
+            self._cancel_again_later()
 
     def undo_cancellation(self, error: asyncio.CancelledError | None) -> None:
         """Undo our own cancellations; raise `error` if somebody else's remains."""
@@ -148,7 +170,8 @@ class Execution:
             _log.warning("%s waits at (most recent call last):\n%s", self, stack)
 
     def __str__(self) -> str:
-        return f"task {self.claim.id} ({self.claim.name})"
+        noun = "message" if self.handler.handles_messages else "task"
+        return f"{noun} {printable(self.claim.id)} ({self.claim.name})"
 
     def close(self) -> None:
         """End the run: no timer fires any more, and reports of a late thread are dropped."""

@@ -5,8 +5,8 @@ its timeout, cancellation from outside, and what its end means (`outcomes.py`).
 
 A handler cannot turn a stop into a success. Once a run was told to stop, the reason decides, even
 if an async handler swallows the CancelledError and returns: its work may be half done, and others
-may already rely on the stop. A sync handler cannot be interrupted: its outcome is reported at once,
-`ctx.cancelled` becomes true, and whatever it does afterwards is ignored.
+may already rely on the stop. A sync handler cannot be interrupted: `ctx.cancelled` becomes true,
+and the outcome is reported when its thread has returned (`run_threads.py`).
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
+from coordq.work.worker.executor.run_threads import RunThreads
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
@@ -157,18 +158,20 @@ class Executor:
         self._isolation = isolation or Isolation()
         self._result_max = result_max
         self._chance = chance
-        self._threads = ThreadPool(threads) if isinstance(threads, int) else threads
-        self._middleware = MiddlewareChain(self._threads, grace_s=grace_s)
-        self._context_backend = engine and ContextBackend(engine, self._threads, stop=self.cancel)
+        self._running: dict[str, Execution] = {}
+        self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
+        self.threads = RunThreads(self._pool, self._running)
+        self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
+        self._context_backend = engine and ContextBackend(engine, self.threads, stop=self.cancel)
         self._batcher = TaskBatcher(
             self._middleware,
             self._context,
             reporter=self.reporter,
+            threads=self.threads,
             concurrency=slots,
             grace_s=grace_s,
         )
         self._modes: dict[str, _ExecutionMode] = {}
-        self._running: dict[str, Execution] = {}
         _executors.add(self)
 
     def context_of(self, claim: Claim) -> Context | None:
@@ -215,7 +218,7 @@ class Executor:
         await self._middleware.close()
         if self._context_backend:
             await self._context_backend.spending.close(self.grace_s)
-        self._threads.close()
+        self._pool.close()
 
     def _all_hooks(self) -> list[Hooks]:
         return list({id(one.hooks): one.hooks for one in self.handlers.values()}.values())
@@ -255,15 +258,18 @@ class Executor:
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set((claim,))
         try:
-            outcome = await self._outcome(run, mode)
-        except asyncio.CancelledError as error:
-            outcome = await self._stopped(run, error)
-        except BaseException as error:  # SystemExit and the like end the task, not the worker
-            if isinstance(error, GeneratorExit) and not run.is_current:
-                raise  # nobody awaits this run any more
-            outcome = await self._raised(run, error)
+            try:
+                outcome = await self._outcome(run, mode)
+            except BaseException as error:  # SystemExit and the like end the task, not the worker
+                if isinstance(error, GeneratorExit) and not run.is_current:
+                    raise  # nobody awaits this run any more
+                outcome = await self._raised_or_cancelled(run, error)
+            if self.threads.calls.get(claim.key):
+                run.end()
+                await self.threads.wait(run)
         finally:
             del self._running[claim.key]
+            self.threads.calls.pop(claim.key, None)
             run.close()
             if working_directory.changed_by:
                 working_directory.release(claim.key)
@@ -438,6 +444,13 @@ class Executor:
         return outcome
 
     # Outcomes
+
+    async def _raised_or_cancelled(
+        self, run: Execution, error: BaseException
+    ) -> TaskOutcome | None:
+        if isinstance(error, asyncio.CancelledError):
+            return await self._stopped(run, error)
+        return await self._raised(run, error)
 
     async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
         if run.reason is not None:

@@ -92,6 +92,7 @@ async def _run(
         result_max=job["result_max"],
         engine=lambda: clients.get(True).engine,
     )
+    executor.threads.stop_waiting()  # the worker ends this process before it reports the outcome
     await executor.boot()
     outcome = await executor.run(claim)
     await executor.close()

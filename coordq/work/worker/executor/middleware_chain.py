@@ -13,7 +13,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import DependencyContainer
 from coordq.work.tasks.control_exceptions import ControlException
 from coordq.work.worker.executor.execution import Execution
-from coordq.work.worker.executor.thread_pool import ThreadPool
+from coordq.work.worker.executor.run_threads import RunThreads
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
@@ -28,7 +28,7 @@ class MiddlewareChain:
     grace_s: how long hooks and the closing of dependencies may take.
     """
 
-    def __init__(self, threads: ThreadPool, *, grace_s: float) -> None:
+    def __init__(self, threads: RunThreads, *, grace_s: float) -> None:
         self._threads = threads
         self._resources = DependencyContainer(threads.call)
         self._grace_s = grace_s
@@ -113,6 +113,10 @@ class MiddlewareChain:
         try:
             value = await self._call(run.handler, ctx, arguments)
             await ctx.finish_calls()
+        except asyncio.CancelledError:
+            # Dependencies and middleware must stay open while a thread uses them.
+            await self._threads.wait(run)
+            raise
         except Exception as error:
             await ctx.finish_steps(reopen=run.handler.hooks.has_run_hooks)  # these may go on
             if ctx.stop_reason is None:

@@ -16,6 +16,7 @@ from collections.abc import Collection
 from typing import Any
 
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
 
@@ -23,7 +24,7 @@ from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
 class ActiveClaim:
     """A claim in a slot."""
 
-    __slots__ = ("claim", "ended", "reason", "slot", "started_at", "task", "took_s", "waiting")
+    __slots__ = ("claim", "outcome", "reason", "slot", "started_at", "task", "took_s", "waiting")
 
     def __init__(self, slot: int, claim: Claim, *, waiting: bool) -> None:
         self.slot = slot
@@ -35,10 +36,14 @@ class ActiveClaim:
         """When the handler started, in monotonic seconds; 0 while none is running."""
         self.took_s = 0.0
         """How long the handler ran, once it has ended."""
-        self.ended = False
-        """The outcome is known, and about to be committed."""
+        self.outcome: TaskOutcome | None = None
         self.reason = ""
         """Why the handler was told to stop, if it was."""
+
+    @property
+    def ended(self) -> bool:
+        """Whether the outcome is known, and about to be committed."""
+        return self.outcome is not None
 
 
 class Slots:
@@ -54,6 +59,8 @@ class Slots:
         self._waits: dict[str, list[str]] = {}
         """By member: for each wait of its handler the queue in which it needs room, or ""."""
         self.size = size
+        self.held_by_predecessors = 0
+        """Slots that are still in use in stuck children which this one replaces."""
         self.active: dict[str, ActiveClaim] = {}
         """By member ("id|fence")."""
         self._room = asyncio.Event()
@@ -61,9 +68,14 @@ class Slots:
         self.update_waiters()
 
     @property
+    def in_use(self) -> int:
+        """How many claims count for a slot."""
+        return len(self.active) - len(self._waits)
+
+    @property
     def free(self) -> int:
         """How many slots can be reserved; negative when handlers have gone on after a wait."""
-        unused = self.size + len(self._waits) - len(self.active)
+        unused = self.size - self.in_use - self.held_by_predecessors
         return min(unused, len(self._free)) - self._reserved
 
     def count_wait(self, claim: Claim, change: int, queue: str) -> None:

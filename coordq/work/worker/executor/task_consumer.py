@@ -250,7 +250,7 @@ class TaskConsumer:
             self._slots.release(reserved)
         self._start_claimed(claimed)
         if first.more and self._open and self._slots.free:
-            self._request_claim()
+            self.request_claim()
 
     async def _get_permits(self, requests: Sequence[bytes]) -> list[bytes]:
         try:
@@ -292,9 +292,10 @@ class TaskConsumer:
 
     def _on_due(self) -> None:
         self._due_timer = None
-        self._request_claim()
+        self.request_claim()
 
-    def _request_claim(self) -> None:
+    def request_claim(self) -> None:
+        """Claim soon, without waiting for a wake-up."""
         self._claim_requested = True
         self._wake_committer()
 
@@ -390,7 +391,7 @@ class TaskConsumer:
             await self._claim_with_permits(connection, request.claimant.rpartition(":")[2], claimed)
         has_more = await self._has_more_to_try(request, claimed) or claimed.more
         if has_more and self._slots.free > 0:
-            self._request_claim()
+            self.request_claim()
         return claims + (has_more or claimed.next_due_ms == 0)
 
     def _end_turn(self) -> bool:
@@ -465,9 +466,14 @@ class TaskConsumer:
     def _start_claimed(self, claimed: ClaimResult) -> int:
         """Start the claimed tasks; returns how many there are."""
         runner = self._context.runner
-        begin = runner.start if self._open else runner.release_immediately
-        for granted in claimed.claims:
-            begin(granted, self.commit)
+        # Several calls can be on their way, each for all tasks that the child may still start.
+        allowed = self._context.limits.remaining(len(claimed.claims), started=runner.started)
+        if not self._open:
+            allowed = 0
+        for granted in claimed.claims[:allowed]:
+            runner.start(granted, self.commit)
+        for granted in claimed.claims[allowed:]:
+            runner.release_immediately(granted, self.commit)
         self._schedule_claim(claimed.next_due_ms)
         amount = len(claimed.claims)
         if amount:
@@ -476,5 +482,5 @@ class TaskConsumer:
             self._slots.update_waiters()
             self._context.on_start()
             if claimed.more and self._open and self._slots.free > 0:
-                self._request_claim()
+                self.request_claim()
         return amount

@@ -94,6 +94,8 @@ class TaskRunner:
         """Held by the task or message that runs as a suspect."""
         self._pacer = StartPacer()
         self.started = 0
+        self.withholds_outcomes = False
+        """Outcomes stay in their slots, for the parent to commit after this process has ended."""
         self._succeeded = 0
         self._failed = 0
 
@@ -139,9 +141,9 @@ class TaskRunner:
         """Make a dead letter of a task; its options and arguments stay as they are stored."""
         _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
         error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
-        active.ended = True
+        active.outcome = failed(active.claim, error, "unrecognized-data")
         self._failed += 1
-        commit(active, failed(active.claim, error, "unrecognized-data"))
+        commit(active, active.outcome)
 
     async def _load_and_start(self, active: ActiveClaim, commit: Commit) -> None:
         await self._load_inputs(active, commit)
@@ -284,7 +286,6 @@ class TaskRunner:
             return replace(snoozed(active.claim, INPUTS_RETRY_S), units=outcome.units)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
-        active.ended = True
         if outcome is None or (active.reason == "lost" and outcome.kind != "succeeded"):
             outcome = TaskOutcome("release", active.claim.id, active.claim.fence)
         if outcome.kind == "succeeded":
@@ -299,7 +300,9 @@ class TaskRunner:
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:
             metrics.pending_runs[active.claim.spec.name, outcome.kind].append(active.took_s)
-        commit(active, outcome)
+        active.outcome = outcome
+        if not self.withholds_outcomes:
+            commit(active, outcome)
 
     def _deadline_ns(self, claim: Claim) -> int:
         """When the parent may assume that the child cannot stop this handler; 0 for never."""

@@ -1,40 +1,44 @@
 """Threads for blocking calls: sync handlers and sync providers of dependencies.
 
-This is no concurrent.futures pool. A thread cannot be stopped from outside, so a handler that runs
-past its timeout keeps its thread. Here such a thread does not count towards the limit, so the
-others are not starved, and all threads are daemons, so none can keep the worker from exiting.
+This is no concurrent.futures pool. A thread that waits for other work, or whose call was abandoned,
+does not count towards the limit. All threads are daemons, so none can keep the worker from exiting.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final
+from typing import Any
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.base.features import load_part
 from coordq.work.worker.executor.containment.working_directory import working_directory
 
-_log: Final = logging.getLogger("coordq.worker")
 
+class PoolJob:
+    """A call that was given to the pool. If its future is cancelled early, it never begins."""
 
-class _ThreadCall:
-    __slots__ = ("abandoned", "call", "ended", "future", "loop", "started", "title")
+    __slots__ = ("abandoned", "call", "ended", "future", "loop", "started")
 
-    def __init__(self, call: Callable[[], Any], title: str) -> None:
+    def __init__(self, call: Callable[[], Any]) -> None:
         self.loop = asyncio.get_running_loop()
         self.future: asyncio.Future[Any] = self.loop.create_future()
         self.call = call
-        self.title = title
         self.started = self.ended = self.abandoned = False
+
+    async def result(self) -> Any:
+        """Wait for the call, and return its result or raise its error."""
+        result, error = await self.future
+        if error is not None:
+            raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
+        return result
 
 
 class ThreadPool:
@@ -42,37 +46,34 @@ class ThreadPool:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self._jobs: SimpleQueue[_ThreadCall | None] = SimpleQueue()
+        self._jobs: SimpleQueue[PoolJob | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._idle = 0
         """How many threads wait for a job that is not queued yet. The lock keeps it exact: if it
         were too high, a job would be left to a busy thread."""
         self._live = 0
-        self.stuck = 0
+        self._abandoned = 0
         """How many threads run a call that nobody waits for any more."""
         self._blocked = 0
 
     async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function in a thread, with the caller's context variables.
+        """Call a function in a thread. If the caller is cancelled, the call is abandoned."""
+        job = self.submit(partial(fn, *args, **kwargs))
+        try:
+            return await job.result()
+        except asyncio.CancelledError:
+            self.abandon(job)
+            raise
 
-        If the caller is cancelled, a call that has not begun never does. One that has begun goes
-        on; its end is logged, and its result dropped.
-        """
+    def submit(self, call: Callable[[], Any]) -> PoolJob:
+        """Queue a call, which gets the caller's context variables."""
         context = contextvars.copy_context()
         context.run(blocking_call_hook.set, self._make_room)
-        title = getattr(fn, "__qualname__", "a call")
-        job = _ThreadCall(partial(context.run, fn, *args, **kwargs), title)
+        job = PoolJob(partial(context.run, call))
         with self._lock:
             self._jobs.put(job)
             self._grow()
-        try:
-            result, error = await job.future
-        except asyncio.CancelledError:
-            self._abandon(job)
-            raise
-        if error is not None:
-            raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
-        return result
+        return job
 
     def adopt_thread(self) -> Callable[[], None]:
         """Count an existing thread as one of the pool; it must call the returned function."""
@@ -97,17 +98,20 @@ class ThreadPool:
         """Start a thread if none is idle and the limit allows it. Under the lock."""
         if self._idle:
             self._idle -= 1
-        elif self._live < self.limit + self.stuck + self._blocked:
+        elif self._live < self.limit + self._abandoned + self._blocked:
             self._live += 1
             name = f"coordq-{self._live}"
             BackgroundTasks.start_thread(self._work, name=name)
 
-    def _abandon(self, job: _ThreadCall) -> None:
+    def abandon(self, job: PoolJob) -> None:
+        """Drop the result of a call. If it is running, another thread may take its place."""
         job.future.cancel()
         with self._lock:
-            job.abandoned = job.started and not job.ended
-            self.stuck += job.abandoned
-            if job.abandoned and not self._jobs.empty():
+            if job.abandoned or job.ended or not job.started:
+                return
+            job.abandoned = True
+            self._abandoned += 1
+            if not self._jobs.empty():
                 self._grow()
 
     def _work(self) -> None:
@@ -124,7 +128,7 @@ class ThreadPool:
         if "django.db" in sys.modules:
             load_part("close_django_connections")()
 
-    def _next(self) -> _ThreadCall | None:
+    def _next(self) -> PoolJob | None:
         with self._lock:
             try:
                 return self._jobs.get_nowait()
@@ -135,11 +139,11 @@ class ThreadPool:
     def _is_spare(self) -> bool:
         """Whether there is a thread too many, because one was replaced while it was stuck."""
         with self._lock:
-            spare = self._live > self.limit + self.stuck + self._blocked
+            spare = self._live > self.limit + self._abandoned + self._blocked
             self._live -= spare
             return spare
 
-    def _run_job(self, job: _ThreadCall) -> None:
+    def _run_job(self, job: PoolJob) -> None:
         result: Any = None
         error: BaseException | None = None
         thread = threading.get_ident()
@@ -156,15 +160,9 @@ class ThreadPool:
             working_directory.release(thread)
         with self._lock:
             job.ended = True
-            self.stuck -= job.abandoned
-        if job.abandoned:
-            if not isinstance(error, asyncio.CancelledError):  # else it has stopped as it was asked
-                _log.warning("%s ended after its run was over: its result is dropped", job.title)
-            return
-        try:
+            self._abandoned -= job.abandoned
+        with suppress(RuntimeError):  # the thread has outlived the event loop
             job.loop.call_soon_threadsafe(_settle, job.future, result, error)
-        except RuntimeError:
-            _log.warning("%s ended after the event loop: its result is dropped", job.title)
 
     def close(self) -> None:
         """Let idle threads end. Those that are stuck end with the process."""

@@ -1,5 +1,4 @@
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 
 from flask import current_app, g
 from sqlalchemy import text
@@ -22,12 +21,6 @@ class AppContext(Middleware):
 agent = Agent("store", middleware=[AppContext()])
 
 
-@contextmanager
-def own_context() -> Iterator[None]:
-    with current_app.app_context():
-        yield
-
-
 def get_session() -> Session:
     if "session" not in g:
         g.session = Session(current_app.extensions["engine"])
@@ -36,7 +29,6 @@ def get_session() -> Session:
 
 
 @agent.task
-@own_context()
 def add_order(email: str) -> int:
     session = get_session()
     session.execute(text("insert into orders values (:email)"), {"email": email})

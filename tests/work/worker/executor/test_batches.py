@@ -212,7 +212,7 @@ def test_task_that_is_stopped_before_the_call_leaves_the_batch() -> None:
 
 
 def test_task_that_is_stopped_during_the_call_does_not_stop_the_others() -> None:
-    """Its outcome is reported at once, and its context is cancelled."""
+    """Its context is cancelled, and it keeps its limits while the call still works on it."""
     inside, go = asyncio.Event(), asyncio.Event()
     seen: list[list[bool]] = []
 
@@ -229,9 +229,11 @@ def test_task_that_is_stopped_during_the_call_does_not_stop_the_others() -> None
         runs = [asyncio.create_task(executor.run(claim)) for claim in claims]
         await inside.wait()
         executor.cancel(claims[0].key, "shutdown")
-        early = await runs[0]
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not runs[0].done()
         go.set()
-        return [early, *await asyncio.gather(*runs[1:])]
+        return await asyncio.gather(*runs)
 
     outcomes = executed(agent, steps)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import threading
 from collections.abc import Callable
@@ -16,9 +15,7 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.executor import Executor
-from coordq.work.worker.executor.thread_pool import ThreadPool
 from tests.claims import (
-    RecordingReporter,
     agent_of,
     claim_of,
     end_of,
@@ -26,7 +23,7 @@ from tests.claims import (
     executed,
     outcome_of,
 )
-from tests.waiting import wait_until_async
+from tests.waiting import wait_until
 
 
 def test_async_handler_is_cancelled_at_its_timeout_and_retried() -> None:
@@ -57,62 +54,6 @@ def test_timeout_of_the_task_applies_if_the_producer_gave_none() -> None:
     agent, task = agent_of(slow, timeout=0.02)
 
     assert error_of(outcome_of(agent, claim_of(task)))["reason"] == "timeout"
-
-
-def test_sync_handler_is_reported_at_its_timeout(caplog: pytest.LogCaptureFixture) -> None:
-    """A thread cannot be stopped: its context is cancelled, and its later result is ignored."""
-    go, reporter, seen = threading.Event(), RecordingReporter(), []
-
-    def slow(ctx: Context) -> str:
-        seen.append(ctx)
-        go.wait(200)
-        ctx.log("too late")
-        return "too late"
-
-    agent, task = agent_of(slow)
-    threads = ThreadPool(16)
-
-    async def steps(executor: Executor) -> TaskOutcome | None:
-        for timeout_ms in (20, 2_000, 100_000):  # a busy machine may need long to start a thread
-            end = await executor.run(claim_of(task, timeout_ms=timeout_ms))
-            if threads.stuck:
-                break
-        assert threads.stuck == 1
-        await wait_until_async(lambda: seen, what="the handler's first line")
-        assert seen[0].cancelled
-        go.set()
-        await wait_until_async(lambda: threads.stuck == 0)
-        await wait_until_async(lambda: "its result is dropped" in caplog.text, what="a warning")
-        return end
-
-    with caplog.at_level(logging.WARNING):
-        late = executed(agent, steps, reporter=reporter, threads=threads)
-
-    assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
-    assert reporter.reports == []
-
-
-def test_stuck_threads_do_not_block_others() -> None:
-    """After ten handlers that hang, a pool of one thread still works."""
-    go = threading.Event()
-
-    def hang() -> None:
-        go.wait(200)
-
-    agent, stuck = agent_of(hang)
-
-    @agent.task
-    def fine() -> int:
-        return 1
-
-    async def steps(executor: Executor) -> list[str]:
-        for _ in range(10):
-            await executor.run(claim_of(stuck, timeout_ms=10))
-        ends = [await executor.run(claim_of(fine)) for _ in range(20)]
-        go.set()
-        return [end.kind for end in ends if end]
-
-    assert executed(agent, steps, threads=1) == ["succeeded"] * 20
 
 
 def test_sync_handlers_share_the_threads_of_the_pool() -> None:
@@ -192,13 +133,11 @@ def test_reason_of_the_cancellation_decides_the_outcome(
     sync: bool,  # noqa: FBT001
 ) -> None:
     """A cancel ends the task, a shutdown releases it, and a lost claim reports nothing."""
-    go = threading.Event()
 
-    def blocker() -> None:
-        go.wait(200)
+    def blocker(ctx: Context) -> None:
+        wait_until(lambda: ctx.cancelled)
 
     end = stopped(blocker if sync else sleeper, reason)
-    go.set()
 
     assert (end.kind if end else None) == kind
     if stored:

@@ -9,8 +9,6 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Any
 
-import pytest
-
 from coordq.work.worker.executor.thread_pool import ThreadPool
 from tests.waiting import wait_until_async
 
@@ -51,29 +49,3 @@ def test_thread_that_is_about_to_be_idle_is_counted_once() -> None:
         threads.close()
 
     asyncio.run(play())
-
-
-def test_a_call_that_stops_when_asked_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """`ctx.raise_if_cancelled` raises CancelledError, and there is no result to drop."""
-    started, cancelled, threads = threading.Event(), threading.Event(), ThreadPool(1)
-    thread = threading.Thread(target=threads.adopt_thread())
-
-    def stop_when_asked() -> None:
-        started.set()
-        cancelled.wait(60)
-        raise asyncio.CancelledError
-
-    async def play() -> None:
-        call = asyncio.create_task(threads.call(stop_when_asked))
-        await wait_until_async(started.is_set, what="the call")
-        call.cancel()
-        await asyncio.wait([call])
-
-    thread.start()
-    asyncio.run(play())
-    cancelled.set()
-    threads.close()
-    thread.join(60)
-
-    assert not thread.is_alive()
-    assert "is dropped" not in caplog.text

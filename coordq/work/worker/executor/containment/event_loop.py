@@ -60,5 +60,4 @@ class _DefaultExecutor(ThreadPoolExecutor):
             except GeneratorExit as error:  # in a future it would close the awaiting coroutines
                 raise RuntimeError(repr(error)) from error
 
-        guarded.__qualname__ = "a call in a thread"  # for the log
         return asyncio.run_coroutine_threadsafe(self._pool.call(guarded), self._loop)

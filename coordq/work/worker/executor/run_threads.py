@@ -1,0 +1,201 @@
+"""Keeps a run open until the calls that it has started in threads have returned.
+
+Cancelling a coroutine does not stop the thread that it awaits. If the run ended then, its slot, its
+limits and its unique key would go to another task while its code still works. So the run waits, and
+after `STUCK_AFTER_S` it is *stuck*. `child_main.py` ends the process of a stuck run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.blocking_waits import current_claims
+from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.thread_pool import PoolJob, ThreadPool
+
+STUCK_AFTER_S: Final = 3.0
+"""How long a thread may go on after its run should have ended."""
+POLL_S: Final = 0.01
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class _ThreadCall:
+    """One call that a run has handed to a thread. It is in `unfinished` until it has returned."""
+
+    __slots__ = ("_unfinished", "future", "job", "thread_id")
+
+    def __init__(self, unfinished: set[_ThreadCall]) -> None:
+        self._unfinished = unfinished
+        self.future: asyncio.Future[Any] | None = None
+        """What the handler awaits."""
+        self.job: PoolJob | None = None
+        """None if the handler has used `run_in_executor`, and not the worker's pool."""
+        self.thread_id: int | None = None
+        """None until the call has begun."""
+        unfinished.add(self)
+
+    def run(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Make the call in the current thread."""
+        # In this order: either the event loop sees the thread, or the thread sees the cancellation.
+        self.thread_id = threading.get_ident()
+        try:
+            return None if self.is_cancelled else fn(*args, **kwargs)
+        finally:
+            self._unfinished.discard(self)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether its caller has stopped waiting for it."""
+        return self.future is not None and self.future.cancelled()
+
+    def holds_up(self, run: Execution) -> bool:
+        """Whether the run has to wait for this call before it may end."""
+        if self.is_cancelled and self.thread_id is None:
+            return False  # it will never begin
+        if self.job is not None:
+            return True
+        # Handlers and libraries leave such calls behind on purpose, as with `asyncio.wait_for`.
+        return self.is_cancelled and run.reason is not None
+
+
+class RunThreads:
+    """The calls in threads of one executor's runs.
+
+    Args:
+        runs: The executor's current runs, by the key of their claim.
+    """
+
+    def __init__(self, pool: ThreadPool, runs: Mapping[str, Execution]) -> None:
+        self._pool = pool
+        self._runs = runs
+        self.calls: dict[str, set[_ThreadCall]] = {}
+        """The unfinished calls, by the key of their claim. A batch uses that of its first task."""
+        self._stuck: dict[Execution, Sequence[Any]] = {}
+        """The stuck runs, each with its claim, or with all claims of its batch."""
+        self._waits_for_threads = True
+
+    # -- starting calls ------------------------------------------------------------------------
+
+    async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a sync handler, step or dependency in the worker's pool."""
+        run = self._current_run()
+        if run is None:
+            return await self._pool.call(fn, *args, **kwargs)
+        call = self._new_call(run)
+        job = call.job = self._pool.submit(partial(call.run, fn, *args, **kwargs))
+        call.future = job.future
+        try:
+            return await job.result()
+        except asyncio.CancelledError:
+            if run.reason is None:  # the handler goes on, and may need a thread for its fallback
+                self._pool.abandon(job)
+            raise
+
+    def watch_loop(self) -> None:
+        """Also track `run_in_executor`, which `asyncio.to_thread` and `sync_to_async` use."""
+        loop = asyncio.get_running_loop()
+        original = loop.run_in_executor
+
+        def run_in_executor(executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+            run = self._current_run()
+            if run is None or not isinstance(executor, ThreadPoolExecutor | None):
+                return original(executor, func, *args)
+            call = self._new_call(run)
+            call.future = original(executor, call.run, func, *args)
+            return call.future
+
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign]
+
+    def _current_run(self) -> Execution | None:
+        claims = current_claims.get()
+        if not claims or not self._waits_for_threads:
+            return None
+        return self._runs.get(claims[0].key)
+
+    def _new_call(self, run: Execution) -> _ThreadCall:
+        return _ThreadCall(self.calls.setdefault(run.claim.key, set()))
+
+    # -- waiting for them ----------------------------------------------------------------------
+
+    async def wait(self, run: Execution) -> None:
+        """Wait until the calls of a run have returned, or until `stop_waiting`."""
+        if not self._calls_holding_up(run):
+            return
+        stuck_at = clock.monotonic() + STUCK_AFTER_S
+        try:
+            with run.no_repeated_cancellation():
+                while self._waits_for_threads and self._calls_holding_up(run):
+                    if run not in self._stuck and clock.monotonic() >= stuck_at:
+                        self._mark_stuck(run)
+                    await asyncio.sleep(POLL_S)
+        finally:
+            self._stuck.pop(run, None)
+
+    def _unfinished_calls(self, key: str) -> set[_ThreadCall]:
+        return self.calls.get(key, set()).copy()  # threads remove their calls at any time
+
+    def _calls_holding_up(self, run: Execution) -> list[_ThreadCall]:
+        return [call for call in self._unfinished_calls(run.claim.key) if call.holds_up(run)]
+
+    def _mark_stuck(self, run: Execution) -> None:
+        self._stuck[run] = current_claims.get()
+        _log.warning(
+            "%s is stuck: it should have ended %g s ago (%s), but its thread is still running. "
+            "It keeps its slot until the thread has stopped. Call ctx.raise_if_cancelled() in long "
+            "loops, and give blocking calls a timeout",
+            run,
+            STUCK_AFTER_S,
+            run.reason or "its handler has ended",
+        )
+
+    def stuck_keys(self) -> set[str]:
+        """The keys of the claims whose runs are stuck."""
+        return {claim.key for claims in self._stuck.values() for claim in claims}
+
+    def blocked_keys(self) -> set[str]:
+        """`stuck_keys`, and those of runs that need a thread while all threads are stuck."""
+        stuck_jobs = [call.job for run in self._stuck for call in self._calls_holding_up(run)]
+        stuck_threads = sum(job is not None and not job.abandoned for job in stuck_jobs)
+        blocked = self.stuck_keys()
+        if stuck_threads >= self._pool.limit:
+            blocked.update(key for key, calls in self.calls.items() if calls)
+        return blocked
+
+    # -- before the process ends ---------------------------------------------------------------
+
+    def interrupt(self) -> bool:
+        """Raise CancelledError in the threads that runs wait for. Returns whether there are any.
+
+        A thread gets it at its next line of Python, which may be between taking a lock and the
+        `try` that releases it. So the process must not be used afterwards.
+        """
+        calls = [call for run in self._runs.values() for call in self._calls_holding_up(run)]
+        for call in calls:
+            if call.thread_id is not None:
+                _raise_in_thread(call.thread_id, asyncio.CancelledError)
+        return bool(calls)
+
+    def stop_waiting(self) -> None:
+        """Let runs end without their threads from now on."""
+        self._waits_for_threads = False
+        for key in self.calls:
+            for call in self._unfinished_calls(key):
+                if call.job is not None:
+                    self._pool.abandon(call.job)  # closing a dependency may need a thread
+
+
+def _raise_in_thread(thread_id: int, error: type[BaseException]) -> None:
+    with suppress(ImportError, AttributeError):  # a Python without ctypes, or without this function
+        import ctypes
+
+        set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        set_exception(ctypes.c_ulong(thread_id), ctypes.py_object(error))
