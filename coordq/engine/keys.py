@@ -163,6 +163,11 @@ def tenants(root: str) -> str:
     return f"{root}tenants"
 
 
+def put_backs(root: str, task_id: str) -> str:
+    """How often in a row a task was put back without using an attempt: HASH count, reason."""
+    return f"{root}put-backs:{task_id}"
+
+
 def progress(root: str, task_id: str) -> str:
     """A task's progress: STRING, JSON, expires."""
     return f"{root}progress:{task_id}"

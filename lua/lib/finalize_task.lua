@@ -13,6 +13,7 @@ Clients that wait for the task find its record in their mailbox, and its schedul
 --- @include lib/ended
 --- @include lib/limit_state
 --- @include lib/output_readers
+--- @include lib/put_backs
 --- @include lib/retention
 --- @include lib/sizes
 local ended_ids = {}
@@ -106,6 +107,7 @@ end
 -- was (lease, ready list, due), and has changed nothing else.
 local function end_task(task, state, outcome, detail)
   if task.flags ~= '-' and string.find(task.flags, '[hg]') then get_limits().release(task) end
+  forget_put_backs(task)
   local plain = task.options == '' and task.flags == '-'
   local dependents = not plain and has_dependents(task)
   if dependents then

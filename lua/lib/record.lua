@@ -15,7 +15,7 @@ It is one string and not a hash, because MGET and MSET then read and write a who
 and because it takes half the memory. Flags: x cancel requested, k total timeout passed,
 s checkpoint:<id> exists, t it has steps, h holds limit slots, g has paid its limits;
 i has reported its spending, w budget:<id> exists, f it has output or readers of it; l see lib/release_claim;
-a b j m n o u v z y: see lib/propagate_completion; c d e p r: see lib/retention.
+q see lib/put_backs; a b j m n o u v z y: see lib/propagate_completion; c d e p r: see lib/retention.
 ]]
 local function parse_record(text)
   -- each repetition ends at a separator that it cannot match, so no text makes this slow

@@ -10,6 +10,11 @@ After a crash or an expired lease it keeps its limit slots for a minute, and wha
 its recovery. The record's fence becomes 0, so a finish with the old fence is stale and not a duplicate.
 ]]
 local CRASHES_MAX = 3
+local REASON_BY_EVENT = {
+  released = 'its worker process has ended',
+  crashed = 'its worker process has died',
+  ['lease-expired'] = 'its lease has expired',
+}
 
 -- task: read from its record, in state r, already removed from lease. what: the event's name.
 local function release_claim(task, what, crashed)
@@ -26,6 +31,7 @@ local function release_claim(task, what, crashed)
   if task.crashes >= math.max(1, tonumber(option(task, 'K') or CRASHES_MAX)) then
     end_task(task, 'f', reason_json('poison', 'its worker died ' .. task.crashes .. ' times running it'), 'poison')
   else
+    count_put_back(task, REASON_BY_EVENT[what])
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)

@@ -112,7 +112,7 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
     redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id, 's' .. id)
     redis.call('UNLINK', key('t:', id), key('p:', id), key('log:', id), key('progress:', id), key('checkpoint:', id),
-      key('budget:', id), key('output:', id), key('o:', id),
+      key('budget:', id), key('output:', id), key('o:', id), key('put-backs:', id),
       key('children:', id), key('pending-parents:', id), key('spawned:', id), key('needed-by:', id), key('steps:', id))
     if task then remember_given_id(task, 0) end
   end

@@ -17,7 +17,7 @@ ARGV[7...]         outcomes, of about 256 KiB with their records, each:
          delay_ms  for t, z, k and h; for p its timeout, 0 for none;
                    for s 0, or the verdicts of conditions on the result, see lib/resolve_edges
          body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
-                   lib/limit_state
+                   lib/limit_state; z, l: the reason as text, see lib/put_backs
 
 Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          verdict   "ok" stored | "duplicate" stored before by this claim |
@@ -74,12 +74,14 @@ local function finish()
   local function retry(task, delay_ms, body)
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     change_counter(task.queue, 'retried', 1)
+    forget_put_backs(task)
     put_back(task, 'd', delay_ms, body, 'retrying')
   end
 
   local function snooze_or_release(task, delay_ms, kind, body)
     task.attempt = math.max(0, task.attempt - 1)
     if end_if_cancelled(task, 'cancelled while it ran') then return end
+    count_put_back(task, kind == 'h' and 'a worker could not read its arguments' or body)
     if kind == 'z' then
       put_back(task, 'd', delay_ms, nil, 'snoozed')
     elseif kind == 'h' then
@@ -94,6 +96,7 @@ local function finish()
   local function wait_or_fail(task, timeout_ms, body)
     task.attempt = math.max(0, task.attempt - 1)
     if end_if_cancelled(task, 'cancelled while it ran') then return 'ok' end
+    forget_put_backs(task)
     write_records() -- it may wait for one of these, whose record then gets a flag
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
@@ -106,7 +109,9 @@ local function finish()
   local function commit(task, kind, delay_ms, body)
     change_counter(task.queue, 'running', -1)
     if kind ~= 's' and (#kind > 1 or kind == 'k') or task.flags ~= '-' and string.find(task.flags, '[hg]') then
+      local is_rate_limited = string.sub(kind, 1, 1) == 'k'
       kind = get_limits().end_claim(task, kind, delay_ms, body)
+      if is_rate_limited then body = 'its handler raised RateLimited' end -- it is a snooze from here on
     end
     if kind == 's' then
       end_task(task, 's', body, '')

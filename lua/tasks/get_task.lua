@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
-          total_left_ms, now_ms, turn, waiting, kept_ms, retention}
+          total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs}
          the record has the whole error, but no large result, see lib/outcome
          each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
          turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
@@ -16,6 +16,7 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
          limits/get returns it; else false
          kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else false
          retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
+         put_backs: {count, reason}, see lib/put_backs; else false
          {} when there is no such task
 ]]
 --- @include lib/record
@@ -71,6 +72,12 @@ local function retention_status()
   return { task.flags, tonumber(redis.pcall('ZCARD', key)) or 0, redis.pcall('ZRANGE', key, 0, 0)[1] or '' }
 end
 
+local function put_backs()
+  if not string.find(task.flags, 'q', 1, true) then return false end
+  local fields = redis.pcall('HMGET', KEYS[1] .. 'put-backs:' .. id, 'count', 'reason')
+  return { tonumber(fields[1]) or 0, fields[2] or '' }
+end
+
 task.id = id
 local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
 return {
@@ -88,4 +95,5 @@ return {
   limit_status(),
   task.state == 'q' and ms_left('due', 'h' .. id) or false,
   retention_status(),
+  put_backs(),
 }

@@ -176,7 +176,8 @@ class AsyncClaimedTask(AsyncAPIBase):
     async def release(self, delay: float | timedelta = 0) -> None:
         """Gives the task back without spending an attempt: at once, or after `delay` seconds."""
         delay_s = to_seconds("delay", delay)
-        outcome = self._outcome("snooze" if delay_s else "release", b"", delay_s)
+        reason = b"the agent that had claimed it released it"
+        outcome = self._outcome("snooze" if delay_s else "release", reason, delay_s)
         await self._end(outcome, None, _BACK_IN_QUEUE)
 
     def _outcome(self, kind: str, body: bytes, delay_s: float = 0) -> TaskOutcome:

@@ -45,6 +45,27 @@ def explain_task(
     workers: all that are alive. claimants: the agents outside workers that are at work.
     stopped: who made the fleet read-only, if it is.
     """
+    return _explain_state(details, workers, claimants, stopped) + _explain_put_backs(details)
+
+
+def _explain_put_backs(details: TaskDetails) -> str:
+    reason = " ".join(details.put_back_reason.split()).removesuffix(".")
+    if not details.put_backs or not reason:
+        return ""
+    if details.put_backs == 1:
+        return f" It was claimed and put back once without using an attempt, because {reason}."
+    return (
+        f" It was claimed and put back {details.put_backs} times in a row without using an "
+        f"attempt, last because {reason}."
+    )
+
+
+def _explain_state(
+    details: TaskDetails,
+    workers: Sequence[WorkerView],
+    claimants: Iterable[Claimant],
+    stopped: ReadOnlyMode | None,
+) -> str:
     task = details.task
     if task.state is TaskState.READY and stopped is not None:
         return _explain_read_only(stopped)

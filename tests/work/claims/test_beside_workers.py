@@ -74,7 +74,7 @@ def test_why_names_the_agents_that_would_take_a_task(client: Client) -> None:
     held.finish()
     assert client.tasks.why(second).startswith("No worker is alive")
     take(client, role="w").release()
-    assert client.tasks.why(second).endswith(waits)
+    assert waits in client.tasks.why(second)
 
 
 def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:

@@ -200,7 +200,8 @@ def _prepare(engine: Engine, granted: Claim) -> Claim | None:
         outcome = store_result(engine, ready, ended("succeeded", body=body))
     except (RedisFull, QueueFull, BlobStoreUnavailable) as error:
         _log.warning("task %s (%s) is put off: %s", granted.id, granted.name, error)
-        outcome = ended("snooze", delay_ms=FULL_DELAY_MS)
+        reason = f"it could not be prepared for an agent: {error}"
+        outcome = ended("snooze", body=reason.encode(errors="replace"), delay_ms=FULL_DELAY_MS)
     except (*_FINAL_ERRORS, CoordqError) as error:
         if not is_error(error, *_FINAL_ERRORS, "flow-ended", "dependency-cycle", "blob-lost"):
             raise

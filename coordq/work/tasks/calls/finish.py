@@ -41,7 +41,8 @@ class TaskOutcome:
     fence: int
     body: bytes = b""
     """JSON: the result, or the error as {"type", "message", "traceback", "reason"}; for suspend
-    what it waits for: {"kind": "tasks" | "approval" | "signal" | "time", "key", "ids", "name"}."""
+    what it waits for: {"kind": "tasks" | "approval" | "signal" | "time", "key", "ids", "name"}.
+    For snooze and release it is text, which completes "It was put back, because ..."."""
     delay_ms: int = 0
     """For retry, snooze and rate-limited the delay; for suspend the timeout, 0 for none, or how
     long a wait for a time takes."""

@@ -69,6 +69,10 @@ class TaskDetails:
     slots_kept_ms: int | None = None
     """How long a ready task keeps the limit slots of its last run; None: it holds none."""
     retention: RetentionStatus = RetentionStatus()
+    put_backs: int = 0
+    """How often in a row it was claimed and put back without using an attempt."""
+    put_back_reason: str = ""
+    """Why that happened the last time."""
 
 
 def check_task_id(task_id: object) -> str:
@@ -101,7 +105,17 @@ def get_task(task_id: str) -> Call[TaskDetails]:
         )
         waits = (_tenant_position(reply[10]), read_limit_wait(reply[11]), reply[12])
         queue = read_queue(task.queue, fields, -1)
-        return TaskDetails(task, queue, expires, total, *waits, _retention_status(reply[13]))
+        put_backs, put_back_reason = reply[14] or (0, b"")
+        return TaskDetails(
+            task,
+            queue,
+            expires,
+            total,
+            *waits,
+            retention=_retention_status(reply[13]),
+            put_backs=put_backs,
+            put_back_reason=put_back_reason.decode(errors="replace"),
+        )
 
     return Call("tasks/get_task", shard_of(task_id), (task_id,), read)
 

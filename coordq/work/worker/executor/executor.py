@@ -305,7 +305,7 @@ class Executor:
     @staticmethod
     def _unknown(claim: Claim) -> TaskOutcome:
         _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
-        return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S)
+        return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
     async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:
         """Run the handler. The path of a simple handler does nothing that it does not need."""

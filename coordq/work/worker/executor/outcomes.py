@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
 
 Chance = Callable[[], float]
+REASON_MAX: Final = 500
 FINAL_CODES: Final = (
     "ambiguous-key",
     "blob-lost",
@@ -83,9 +84,10 @@ def attempts_of(claim: Claim, handler: Handler) -> int:
     return claim.spec.max_attempts or handler.options.max_attempts or MAX_ATTEMPTS
 
 
-def snoozed(claim: Claim, seconds: float) -> TaskOutcome:
-    """The task comes back later, without costing an attempt."""
-    return TaskOutcome("snooze", claim.id, claim.fence, b"", _ms(seconds))
+def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
+    """The task comes back later, without costing an attempt. `coordq why` shows the reason."""
+    reason = because[:REASON_MAX].encode(errors="replace")
+    return TaskOutcome("snooze", claim.id, claim.fence, reason, _ms(seconds))
 
 
 def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
@@ -105,9 +107,9 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
 
 
-def released(claim: Claim) -> TaskOutcome:
+def released(claim: Claim, *, because: str = "its worker process was shutting down") -> TaskOutcome:
     """The task goes back to the head of its queue, without costing an attempt."""
-    return TaskOutcome("release", claim.id, claim.fence)
+    return TaskOutcome("release", claim.id, claim.fence, because.encode())
 
 
 def cancelled(claim: Claim, why: str) -> TaskOutcome:
@@ -151,7 +153,7 @@ def of_error(
 def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
     """The task comes back later, without costing an attempt; its limit may be paused until then."""
     if isinstance(error, Snooze):
-        return snoozed(claim, error.seconds)
+        return snoozed(claim, error.seconds, because="its handler raised Snooze")
     try:
         # the one that was named, else the task's own first one
         slot = encode_limit_name(error.key) if error.key else next(iter(claim.spec.limits), "")
@@ -160,7 +162,7 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
             raise
         return failed(claim, bad, "exception")
     if not slot:
-        return snoozed(claim, error.seconds)
+        return snoozed(claim, error.seconds, because="its handler raised RateLimited")
     return TaskOutcome("rate-limited", claim.id, claim.fence, slot.encode(), _ms(error.seconds))
 
 

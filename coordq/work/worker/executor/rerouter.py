@@ -78,7 +78,8 @@ class Rerouter:
             return outcomes.invalid_arguments(claim, error)
         except CoordqError as failure:
             _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
-            return outcomes.snoozed(claim, DELAYS_S[0])
+            reason = f"a worker could neither read it nor look for other versions: {failure}"
+            return outcomes.snoozed(claim, DELAYS_S[0], because=reason)
         earlier = task.error or {}
         rounds = earlier.get("reroutes", 0)
         tried = sorted({*earlier.get("unreadable_by", ()), self._version})

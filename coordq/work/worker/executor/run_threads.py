@@ -113,7 +113,7 @@ class RunThreads:
             call.future = original(executor, call.run, func, *args)
             return call.future
 
-        loop.run_in_executor = run_in_executor  # type: ignore[method-assign]
+        loop.run_in_executor = run_in_executor  # type: ignore[assignment]
 
     def _current_run(self) -> Execution | None:
         claims = current_claims.get()

@@ -24,7 +24,7 @@ from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.execution import is_current_task
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
-from coordq.work.worker.executor.outcomes import failed, snoozed
+from coordq.work.worker.executor.outcomes import failed, released, snoozed
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.suspect_lock import POLL_S, SuspectLock
@@ -161,7 +161,8 @@ class TaskRunner:
             if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
                 return self._fail_unreadable(active, str(error), commit)
             _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
-            return self._finish(active, snoozed(claim, INPUTS_RETRY_S), commit)
+            reason = f"its inputs could not be loaded: {error}"
+            return self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
         return None
 
     def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
@@ -235,7 +236,8 @@ class TaskRunner:
             is_held = await self._engine.run(start_suspect(claim.key))
         except CoordqError as error:
             _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
-            self._finish(active, snoozed(claim, INPUTS_RETRY_S), commit)
+            reason = f"it could not be started: {error}"
+            self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
             return
         if not is_held:
             self._finish(active, None, commit)
@@ -283,11 +285,15 @@ class TaskRunner:
             return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             _log.error("task %s: storing its result failed: %s", outcome.id, error)
-            return replace(snoozed(active.claim, INPUTS_RETRY_S), units=outcome.units)
+            reason = f"its result could not be stored: {error}"
+            put_off = snoozed(active.claim, INPUTS_RETRY_S, because=reason)
+            return replace(put_off, units=outcome.units)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
-        if outcome is None or (active.reason == "lost" and outcome.kind != "succeeded"):
-            outcome = TaskOutcome("release", active.claim.id, active.claim.fence)
+        if active.reason == "lost" and (outcome is None or outcome.kind != "succeeded"):
+            outcome = released(active.claim, because="its worker could not renew its lease")
+        elif outcome is None:
+            outcome = released(active.claim)
         if outcome.kind == "succeeded":
             self._succeeded += 1
             counters = self._agent_counters[active.claim.name]
