@@ -83,7 +83,7 @@ class _ThreadMain(ChildMain):
 
     def _check_stuck_runs(self) -> None:
         """Only report them. They keep their slots, since this process cannot be replaced."""
-        self._report_stuck(self._executor.threads.stuck_keys())
+        self._report_slots(self._executor.threads.stuck_keys())
 
     async def _end_threads(self) -> None:
         """Leave them running: an exception could leave locks of the application held."""

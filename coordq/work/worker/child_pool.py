@@ -150,7 +150,7 @@ class ChildPool:
         )
         self._generation += 1
         self.children.append(child)
-        if any(other.stuck for other in self.children):
+        if any(other.slots_report for other in self.children):
             self._reserve_slots(index)
         self._background.start(self._watch(child))
         if self._end is not None:  # the pool was closed while the process was being started
@@ -187,23 +187,23 @@ class ChildPool:
                 case "retiring":
                     _log.info("child %d is replaced: %s", child.index, message["reason"])
                     await self.replace(child)
-                case "stuck":
-                    child.stuck = message
+                case "slots":
+                    child.slots_report = message
                     self._reserve_slots(child.index)
                 case "call-after-exit":
                     child.calls_after_exit.append(load_call(message["call"]))
             self._on_message(child, message)
 
     def _reserve_slots(self, index: int) -> None:
-        """Tell a child how many of its slots the stuck children that it replaces still use."""
+        """Tell a child how many of its slots the children that it replaces still use."""
         children = [child for child in self.children if child.index == index]
-        reports = [child.stuck for child in children if child.stuck]
+        reports = [child.slots_report for child in children if child.slots_report]
         tasks = sum(report["tasks"] for report in reports)
         listeners: Counter[str] = Counter()
         for report in reports:
             listeners.update(report["listeners"])
         for child in children:
-            if not child.stuck:
+            if not child.slots_report:
                 child.send({"do": "reserve", "tasks": tasks, "listeners": listeners})
 
     # -- ending --------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class ChildPool:
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)
-        if child.stuck:
+        if child.slots_report:
             self._reserve_slots(child.index)
         if child.load_error:
             self.failure = child.load_error

@@ -67,8 +67,8 @@ class ChildProcess:
         """It has sent "bye": an exit code of 0 is intended."""
         self.cancels_sent: set[str] = set()
         """Reason and claim of each cancel that it was sent."""
-        self.stuck: Message | None = None
-        """Its last message "stuck", if a handler in it did not stop."""
+        self.slots_report: Message | None = None
+        """Its last message "slots", if it is recycled or a handler in it did not stop."""
         self.calls_after_exit: list[Call[None]] = []
         """They store the outcomes of handlers whose threads end only with the process."""
         self._process: subprocess.Popen[bytes]
@@ -187,7 +187,7 @@ class ChildProcess:
             "pid": self.pid,
             "state": "stalled" if self.stalled else str(self.phase),
             "running": running,
-            **({"stuck": self.stuck["ids"]} if self.stuck else {}),
+            **({"stuck": self.slots_report["stuck"]} if self.slots_report else {}),
         }
 
 

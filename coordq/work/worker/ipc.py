@@ -10,7 +10,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "drain"}` | claim nothing more, finish what runs, exit |
 | `{"do": "stop"}` | cancel what runs, give it back, exit |
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
-| `{"do": "reserve", "tasks": n, "listeners": {...}}` | stuck predecessors use these slots |
+| `{"do": "reserve", "tasks": n, "listeners": {...}}` | its predecessors use these slots |
 | `{"do": "check", "round": n}` | burst: report when you are idle |
 
 | from the child | means |
@@ -20,7 +20,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
-| `{"event": "stuck", "ids": [...], "tasks": n, "listeners": {...}}` | stuck tasks, slots in use |
+| `{"event": "slots", "tasks": n, "listeners": {...}, "stuck": [...]}` | slots in use, stuck ids |
 | `{"event": "call-after-exit", "call": {...}}` | an outcome to store once its threads are gone |
 | `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
 | `{"event": "shutdown"}` | RQ's command: drain the whole worker |

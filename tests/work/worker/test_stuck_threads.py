@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Batch, Client, Context, Depends
+from coordq.errors import WaitTimeout
 from coordq.testing import InProcessWorker
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until, wait_until_async
@@ -252,3 +253,20 @@ def test_a_shutdown_runs_the_finally_block_of_a_sync_task(
     assert worker.wait() == 0
     assert path.with_suffix(".finally").exists()
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
+
+
+def test_a_successor_does_not_use_the_slot_of_a_recycled_child(
+    new_worker: NewWorker, client: Client, path: Path
+) -> None:
+    """Otherwise `--max-tasks-per-child 1` starts a process for every task of a backlog."""
+    worker = new_worker(targets=TARGETS, concurrency=1, max_tasks=1)
+    first = client.tasks.enqueue("neighbour", {"path": str(path)})
+    second = client.tasks.enqueue("is_alive", {"pid": os.getpid()})
+    worker.wait_for("serves:", times=2)
+
+    with pytest.raises(WaitTimeout):
+        second.result(1)
+
+    path.touch()
+    first.result(60)
+    second.result(60)

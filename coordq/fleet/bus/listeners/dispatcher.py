@@ -70,7 +70,7 @@ class _ListenerQueue:
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
         self.in_predecessors = 0
-        """How many of the running ones are in stuck children which this one replaces."""
+        """How many of the running ones are in older children which this one replaces."""
         self.blocked = 0
         """How many of the running ones wait for room or for an answer, and so hold no slot."""
         self.alone: MessageClaim | None = None
@@ -177,7 +177,7 @@ class MessageDispatcher:
         }
 
     def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
-        """Count the `slots_in_use` of stuck children as if their messages ran here."""
+        """Count the `slots_in_use` of older children as if their messages ran here."""
         for name, queue in self._queues.items():
             change = slots.get(name, 0) - queue.in_predecessors
             queue.in_predecessors += change

@@ -190,7 +190,7 @@ class MessageConsumer:
         return self._dispatcher.slots_in_use()
 
     def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
-        """Leave the slots unused that listeners still take in stuck children."""
+        """Leave the slots unused that listeners still take in older children."""
         self._dispatcher.set_held_by_predecessors(slots)
         for consumer in self._consumers:
             consumer.schedule_fetch()  # no wake-up announces the retry of a predecessor's message

@@ -124,8 +124,8 @@ class ChildMain:
         """It drains because of `max_tasks` or `max_rss_mb`."""
         self._stuck_since: float | None = None
         """Since when runs have been stuck, in monotonic seconds; None while none is."""
-        self._stuck_report: Message | None = None
-        """What it has last told its parent about them."""
+        self._slots_report: Message | None = None
+        """What it has last told its parent about the slots that it uses."""
         self._reservation: Message | None = None
         """The parent's last message "reserve"."""
         self._is_serving = False
@@ -370,7 +370,7 @@ class ChildMain:
                 self._reserve_slots()
 
     def _reserve_slots(self) -> None:
-        """Leave the slots unused that the stuck children before this one still use."""
+        """Leave the slots unused that the children before this one still use."""
         if self._reservation is None or not self._is_serving:
             return
         self._slots.held_by_predecessors = self._reservation["tasks"]
@@ -409,6 +409,8 @@ class ChildMain:
 
     def _recycle(self, reason: str) -> None:
         self._is_recycled = True
+        if not self._closing.is_set():
+            self._report_slots(self._executor.threads.stuck_keys())  # before a successor starts
         self._retire(reason)
 
     def _retire(self, reason: str) -> None:
@@ -440,7 +442,7 @@ class ChildMain:
     def _check_stuck_runs(self) -> None:
         """Retire if a run is stuck, and stop when the others have ended or had their time."""
         stuck = self._executor.threads.stuck_keys()
-        self._report_stuck(stuck)
+        self._report_slots(stuck)
         if not stuck:
             self._stuck_since = None
             return
@@ -450,18 +452,18 @@ class ChildMain:
         if is_overdue or self._running_keys() <= self._executor.threads.blocked_keys():
             self._stopping.set()
 
-    def _report_stuck(self, stuck: set[str]) -> None:
+    def _report_slots(self, stuck: set[str]) -> None:
         """Tell the parent which tasks are stuck, and which slots a successor cannot use yet."""
-        if not stuck and self._stuck_report is None:
+        if not stuck and not self._is_recycled and self._slots_report is None:
             return
         report = {
-            "event": "stuck",
-            "ids": [active.claim.id for key, active in self._slots.active.items() if key in stuck],
+            "event": "slots",
+            "stuck": [held.claim.id for key, held in self._slots.active.items() if key in stuck],
             "tasks": self._slots.in_use,
             "listeners": self._messages.slots_in_use() if self._messages else {},
         }
-        if report != self._stuck_report:
-            self._stuck_report = report
+        if report != self._slots_report:
+            self._slots_report = report
             self._parent.send(report)
 
     def _running_keys(self) -> set[str]:

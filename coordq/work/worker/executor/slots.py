@@ -60,7 +60,7 @@ class Slots:
         """By member: for each wait of its handler the queue in which it needs room, or ""."""
         self.size = size
         self.held_by_predecessors = 0
-        """Slots that are still in use in stuck children which this one replaces."""
+        """Slots that are still in use in older children which this one replaces."""
         self.active: dict[str, ActiveClaim] = {}
         """By member ("id|fence")."""
         self._room = asyncio.Event()
