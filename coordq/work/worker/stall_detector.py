@@ -83,7 +83,10 @@ class StallDetector:
 
     def _kill_if_overdue(self, child: ChildProcess) -> None:
         now_ns = clock.monotonic() * 1e9
-        overdue = [one for one in child.claims() if 0 < one.deadline_ns < now_ns]
+        # The loop has dealt with the timeouts before its last tick. Such a task may still wait for
+        # its thread, and is not to blame when another one blocks the loop for a moment.
+        since_ns = 0 if child.stalled else child.claim_table.get(CounterField.TICK)
+        overdue = [claim for claim in child.claims() if since_ns < claim.deadline_ns < now_ns]
         if overdue:
             _log.error(
                 "child %d (pid %d) is killed: task %s is past its timeout and blocks the loop",
@@ -92,7 +95,7 @@ class StallDetector:
                 overdue[0].member.partition("|")[0],
             )
             child.kill(frozenset(one.member for one in overdue))
-        elif 0 < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
+        elif since_ns < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
             _log.error(
                 "child %d (pid %d) is killed: a listener is past its timeout, the loop is blocked",
                 child.index,

@@ -65,3 +65,9 @@ def scan(ctx: Context, path: str) -> None:
     note_start(path, ctx.attempt)
     if ctx.attempt == 1:
         threading.Event().wait()
+
+
+@agent.task
+async def block_loop(ctx: Context, path: str) -> None:
+    await neighbour(ctx, path)
+    time.sleep(3)  # noqa: ASYNC251 - long enough for the parent to notice

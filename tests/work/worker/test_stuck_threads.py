@@ -270,3 +270,22 @@ def test_a_successor_does_not_use_the_slot_of_a_recycled_child(
     path.touch()
     first.result(60)
     second.result(60)
+
+
+@pytest.mark.long
+def test_a_stuck_task_is_not_blamed_when_another_one_blocks_the_loop(
+    new_worker: NewWorker, client: Client, path: Path, tmp_path: Path
+) -> None:
+    """A kill would restart both tasks, although each of them has a single attempt."""
+    new_worker(targets=TARGETS, drain_timeout_s=600, stall_after_s=600)
+    gate = tmp_path / "gate"
+    blocking = client.tasks.enqueue("block_loop", {"path": str(gate)}, max_attempts=1)
+    hung = client.tasks.enqueue("spin", {"path": str(path)}, timeout=1, max_attempts=1)
+    wait_until_stuck(client, hung.id)
+
+    gate.touch()
+    blocking.result(60)
+    wait_until(lambda: hung.get().state == "failed")
+
+    assert len(started(gate)) == 1
+    assert (hung.get().reason, hung.get().crashes) == ("timeout", 0)
