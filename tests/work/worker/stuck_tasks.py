@@ -71,3 +71,8 @@ def scan(ctx: Context, path: str) -> None:
 async def block_loop(ctx: Context, path: str) -> None:
     await neighbour(ctx, path)
     time.sleep(3)  # noqa: ASYNC251 - long enough for the parent to notice
+
+
+@agent.task
+def time_left(ctx: Context) -> float | None:
+    return ctx.remaining()

@@ -289,3 +289,13 @@ def test_a_stuck_task_is_not_blamed_when_another_one_blocks_the_loop(
 
     assert len(started(gate)) == 1
     assert (hung.get().reason, hung.get().crashes) == ("timeout", 0)
+
+
+def test_a_task_does_not_time_out_while_it_waits_for_a_thread(
+    new_worker: NewWorker, client: Client, path: Path
+) -> None:
+    """One hung task would otherwise make dead letters of the tasks behind it, which never ran."""
+    new_worker(targets=TARGETS, concurrency=2, threads=1)
+    cancel_when_started(client, "spin", path)
+
+    assert client.tasks.enqueue("time_left", timeout=2, max_attempts=1).result(60) > 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -44,7 +45,10 @@ class Execution:
     __slots__ = (
         "_cancellations",
         "_grace_s",
+        "_queued_at",
+        "_queued_s",
         "_timer",
+        "_total_deadline",
         "claim",
         "ctx",
         "ended",
@@ -100,7 +104,38 @@ class Execution:
 
     def set_timeout(self, timeout_ms: int) -> None:
         """Stop the run after `timeout_ms`, with the reason "timeout"."""
-        self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self.stop, "timeout")
+        self._queued_at: float | None = None
+        """Since when it waits for a free thread, in monotonic seconds."""
+        self._queued_s = 0.0
+        """How long its earlier waits for a thread took."""
+        left_ms = self.claim.total_left_ms if self.claim.spec.total_timeout_ms else None
+        self._total_deadline = math.inf if left_ms is None else clock.monotonic() + left_ms / 1000
+        self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self._on_timeout, 0.0)
+
+    def pause_timeout(self) -> None:
+        """Do not count the time from now on, while the run waits for a free thread."""
+        self._queued_at = clock.monotonic()
+
+    def resume_timeout(self) -> None:
+        """Count the time again. It is called in the thread that the run has waited for."""
+        waited_s = self._current_wait_s()
+        self._queued_s += waited_s
+        self._queued_at = None
+        if self.ctx is not None and self.ctx.deadline is not None:
+            self.ctx.deadline = min(self.ctx.deadline + waited_s, self._total_deadline)
+
+    def _current_wait_s(self) -> float:
+        queued_at = self._queued_at  # a thread may reset it at any time
+        return 0.0 if queued_at is None else clock.monotonic() - queued_at
+
+    def _on_timeout(self, added_s: float) -> None:
+        """Stop the run, unless it has waited longer than the `added_s` that it got for that."""
+        waited_s = self._current_wait_s() + self._queued_s
+        if waited_s <= added_s:
+            self.stop("timeout")
+            return
+        loop = self.task.get_loop()
+        self._timer = loop.call_later(waited_s - added_s, self._on_timeout, waited_s)
 
     def mark_ended(self) -> None:
         """Note that the handler has ended. If it was not stopped before, it cannot be now."""

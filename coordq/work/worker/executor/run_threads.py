@@ -90,6 +90,10 @@ class RunThreads:
         run = self._current_run()
         if run is None:
             return await self._pool.call(fn, *args, **kwargs)
+        if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
+            # With fewer threads than slots, a task could use up its attempts without starting.
+            run.pause_timeout()
+            fn = partial(_call_with_timeout_resumed, run, fn)
         call = self._new_call(run)
         job = call.job = self._pool.submit(partial(call.run, fn, *args, **kwargs))
         call.future = job.future
@@ -191,6 +195,13 @@ class RunThreads:
             for call in self._unfinished_calls(key):
                 if call.job is not None:
                     self._pool.abandon(call.job)  # closing a dependency may need a thread
+
+
+def _call_with_timeout_resumed(
+    run: Execution, fn: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    run.resume_timeout()
+    return fn(*args, **kwargs)
 
 
 def _raise_in_thread(thread_id: int, error: type[BaseException]) -> None:
