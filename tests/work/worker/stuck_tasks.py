@@ -7,6 +7,7 @@ import os
 import subprocess
 import threading
 import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from coordq import Agent, Backoff, Context
@@ -76,3 +77,9 @@ async def block_loop(ctx: Context, path: str) -> None:
 @agent.task
 def time_left(ctx: Context) -> float | None:
     return ctx.remaining()
+
+
+@agent.task
+async def compute(path: str) -> None:
+    command = f"echo $$ > {path}.started; exec sleep 60"
+    await asyncio.get_running_loop().run_in_executor(ProcessPoolExecutor(1), os.system, command)

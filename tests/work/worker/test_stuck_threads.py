@@ -299,3 +299,17 @@ def test_a_task_does_not_time_out_while_it_waits_for_a_thread(
     cancel_when_started(client, "spin", path)
 
     assert client.tasks.enqueue("time_left", timeout=2, max_attempts=1).result(60) > 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found in /proc")
+def test_a_call_in_a_process_pool_ends_with_its_task(
+    new_worker: NewWorker, client: Client, path: Path
+) -> None:
+    """Cancelling the future does not stop the computation, which would overlap with the retry."""
+    worker = new_worker(targets=TARGETS)
+    task_id, pid = cancel_when_started(client, "compute", path)
+
+    wait_until(lambda: client.tasks.get(task_id).state == "cancelled")
+
+    worker.wait_for("is stuck")
+    wait_until(lambda: not Path(f"/proc/{pid}/cwd").exists(), what="the end of the computation")

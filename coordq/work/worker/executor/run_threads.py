@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -31,7 +32,7 @@ _log: Final = logging.getLogger("coordq.worker")
 class _ThreadCall:
     """One call that a run has handed to a thread. It is in `unfinished` until it has returned."""
 
-    __slots__ = ("_unfinished", "future", "job", "thread_id")
+    __slots__ = ("_unfinished", "future", "in_other_process", "job", "thread_id")
 
     def __init__(self, unfinished: set[_ThreadCall]) -> None:
         self._unfinished = unfinished
@@ -41,7 +42,15 @@ class _ThreadCall:
         """None if the handler has used `run_in_executor`, and not the worker's pool."""
         self.thread_id: int | None = None
         """None until the call has begun."""
+        self.in_other_process = False
         unfinished.add(self)
+
+    def follow(self, future: Future[Any]) -> asyncio.Future[Any]:
+        """Stand for a call in a process pool, to which `run` cannot be sent."""
+        self.in_other_process = True
+        future.add_done_callback(lambda _: self._unfinished.discard(self))
+        self.future = asyncio.wrap_future(future)
+        return self.future
 
     def run(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Make the call in the current thread."""
@@ -59,7 +68,7 @@ class _ThreadCall:
 
     def holds_up(self, run: Execution) -> bool:
         """Whether the run has to wait for this call before it may end."""
-        if self.is_cancelled and self.thread_id is None:
+        if self.is_cancelled and self.thread_id is None and not self.in_other_process:
             return False  # it will never begin
         if self.job is not None:
             return True
@@ -111,6 +120,9 @@ class RunThreads:
 
         def run_in_executor(executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
             run = self._current_run()
+            if run is not None and _is_process_pool(executor):
+                submitted = executor.submit(func, *args)
+                return self._new_call(run).follow(submitted)
             if run is None or not isinstance(executor, ThreadPoolExecutor | None):
                 return original(executor, func, *args)
             call = self._new_call(run)
@@ -195,6 +207,11 @@ class RunThreads:
             for call in self._unfinished_calls(key):
                 if call.job is not None:
                     self._pool.abandon(call.job)  # closing a dependency may need a thread
+
+
+def _is_process_pool(executor: object) -> bool:
+    module = sys.modules.get("concurrent.futures.process")  # importing it would slow every start
+    return isinstance(executor, getattr(module, "ProcessPoolExecutor", ()))
 
 
 def _call_with_timeout_resumed(
