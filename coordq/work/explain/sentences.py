@@ -79,8 +79,8 @@ def _explain_state(
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
         if any(task.id in _stuck_tasks(worker) for worker in workers):
             sentence += (
-                " It should have ended, but its handler is stuck in a thread. It keeps its slot and"
-                " limits until that thread or its process has ended."
+                " It should have ended, but its handler is stuck in a thread or ignores its"
+                " cancellation. It keeps its slot and limits until it or its process has ended."
             )
     if task.state is TaskState.FAILED and not details.retention.outcome_only:
         sentence += _how_to_retry(task)

@@ -8,6 +8,7 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from coordq import Agent, Backoff, Context
@@ -83,3 +84,10 @@ def time_left(ctx: Context) -> float | None:
 async def compute(path: str) -> None:
     command = f"echo $$ > {path}.started; exec sleep 60"
     await asyncio.get_running_loop().run_in_executor(ProcessPoolExecutor(1), os.system, command)
+
+
+@agent.task
+async def poll() -> None:
+    while True:
+        with suppress(BaseException):
+            await asyncio.sleep(1)

@@ -313,3 +313,17 @@ def test_a_call_in_a_process_pool_ends_with_its_task(
 
     worker.wait_for("is stuck")
     wait_until(lambda: not Path(f"/proc/{pid}/cwd").exists(), what="the end of the computation")
+
+
+@pytest.mark.long
+def test_an_async_handler_that_swallows_every_cancellation_ends_with_its_process(
+    new_worker: NewWorker, client: Client
+) -> None:
+    """A bare `except` in a polling loop would otherwise take its slot for ever."""
+    new_worker(targets=TARGETS, concurrency=1)
+    polling = client.tasks.enqueue("poll", timeout=0.1, max_attempts=1)
+
+    client.tasks.enqueue("time_left").result(90)
+
+    task = polling.get()
+    assert (task.state, task.reason, task.crashes) == ("failed", "timeout", 0)

@@ -446,7 +446,7 @@ class ChildMain:
         if not stuck:
             self._stuck_since = None
             return
-        self._retire("a handler is stuck in a thread")
+        self._retire("a handler is stuck")
         self._stuck_since = self._stuck_since or clock.monotonic()
         is_overdue = clock.monotonic() - self._stuck_since >= self._settings.drain_timeout_s
         if is_overdue or self._running_keys() <= self._executor.threads.blocked_keys():
@@ -545,10 +545,11 @@ class ChildMain:
     async def _give_up_claims(self) -> None:
         """Leave the remaining claims to the parent, which knows when this process has ended."""
         calls = self._messages.withheld_calls() if self._messages else []
-        for active in self._slots.active.values():
+        given_up = {key: await self._executor.give_up(key) for key in list(self._slots.active)}
+        for key, active in self._slots.active.items():
             self._slots.set_phase(active, ClaimPhase.WAITING)  # this exit is not its crash
-            if active.outcome is not None:
-                calls.append(finish(shard_of(active.claim.id), [active.outcome]))
+            if outcome := active.outcome or given_up.get(key):
+                calls.append(finish(shard_of(active.claim.id), [outcome]))
         for call in calls:
             self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
         # The parent releases nothing after a child that has ended in good order without claims.

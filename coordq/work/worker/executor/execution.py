@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 SUSPENDED: Final = "suspended"
 """The reason for stopping a handler when one of its parallel branches has to wait."""
+STUCK_CANCELLATIONS: Final = 3
+"""A handler that needs so many is stuck. The second one may only have to end a slow cleanup."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -79,6 +81,12 @@ class Execution:
     def is_current(self) -> bool:
         """Whether the current asyncio task is the one of this run."""
         return is_current_task(self.task)
+
+    @property
+    def ignores_cancellation(self) -> bool:
+        """Whether the handler keeps catching CancelledError, as a bare `except` in a loop does."""
+        # Not a listener: its delivery would not count, so one message could end child after child.
+        return self._cancellations >= STUCK_CANCELLATIONS and not self.handler.handles_messages
 
     @property
     def timeout_ms(self) -> int:

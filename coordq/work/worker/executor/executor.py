@@ -236,6 +236,13 @@ class Executor:
         run = self._running.get(member)
         return run is not None and run.stop(reason)
 
+    async def give_up(self, member: str) -> TaskOutcome | None:
+        """The outcome of a run that ignores its cancellation and ends with the process, or None."""
+        run = self._running.get(member)
+        if run is None or not run.ignores_cancellation:
+            return None
+        return await self._stopped(run)
+
     # Running
 
     def run(self, claim: Claim) -> Coroutine[Any, Any, TaskOutcome | None]:

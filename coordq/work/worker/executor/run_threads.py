@@ -174,8 +174,10 @@ class RunThreads:
         )
 
     def stuck_keys(self) -> set[str]:
-        """The keys of the claims whose runs are stuck."""
-        return {claim.key for claims in self._stuck.values() for claim in claims}
+        """The keys of the claims whose runs are stuck, in a thread or in an async handler."""
+        keys = {claim.key for claims in self._stuck.values() for claim in claims}
+        keys.update(key for key, run in self._runs.items() if run.ignores_cancellation)
+        return keys
 
     def blocked_keys(self) -> set[str]:
         """`stuck_keys`, and those of runs that need a thread while all threads are stuck."""
