@@ -160,10 +160,13 @@ class AsyncClient:
     async def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
         self._is_closed = True
-        for attribute, method in features.ON_CLOSE:
-            if attribute in vars(self):
-                await getattr(vars(self)[attribute], method)()
-        await self.engine.close()
+        self.engine.begin_closing()
+        try:
+            for attribute, method in features.ON_CLOSE:
+                if attribute in vars(self):
+                    await getattr(vars(self)[attribute], method)()
+        finally:
+            await self.engine.close()
 
     async def __aenter__(self) -> Self:
         return self

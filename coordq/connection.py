@@ -35,8 +35,9 @@ def connect(
             server.
         namespace: The part of the Redis to use. By default `?ns=` in the URL, COORDQ_NAMESPACE or
             "main".
-        redis_timeout: Seconds for which a call tries to reach Redis before it raises
-            RedisUnreachable. Defaults to 10.
+        redis_timeout: Seconds after which a call to Redis raises RedisUnreachable, with all its
+            retries. A silent Redis gets at least one second, and a call that waits on purpose gets
+            its own wait on top. None waits for ever. Defaults to 10.
         consensus: The etcd for `client.consensus`, as in etcd://a,b,c; it is contacted on first
             use. By default COORDQ_CONSENSUS. Without both, `client.consensus` uses this Redis.
         gossip: Members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. By default

@@ -159,10 +159,13 @@ class Client:
     def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
         self._is_closed = True
-        for attribute, method in features.ON_CLOSE:
-            if attribute in vars(self):
-                getattr(vars(self)[attribute], method)()
-        self.engine.close()
+        self.engine.begin_closing()
+        try:
+            for attribute, method in features.ON_CLOSE:
+                if attribute in vars(self):
+                    getattr(vars(self)[attribute], method)()
+        finally:
+            self.engine.close()
 
     def __enter__(self) -> Self:
         return self

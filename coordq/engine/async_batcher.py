@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, PAGE_BYTES, BatchCalls
+from coordq.engine.deadline import Deadline
+from coordq.engine.redis_errors import ConnectionLost
+from coordq.errors import RedisUnreachable
 
 T = TypeVar("T")
 R = TypeVar("R")
+_Entry = tuple[T, asyncio.Future[R], float]
+"""An item, the future of its result, and when it was added."""
 
 
 class AsyncBatcher(Generic[T, R]):
@@ -24,48 +31,85 @@ class AsyncBatcher(Generic[T, R]):
     def __init__(self, engine: AsyncEngine, calls: BatchCalls[T, R]) -> None:
         self._engine = engine
         self._calls = calls
-        self._lanes: dict[Hashable, deque[tuple[T, asyncio.Future[R]]]] = {}
+        self._lanes: dict[Hashable, deque[_Entry[T, R]]] = {}
         self._senders = BackgroundTasks()
 
     def add(self, item: T) -> asyncio.Future[R]:
         """Sends an item with the next call of its lane. Returns the future of its result."""
         future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+        entry = (item, future, monotonic())
         lane = self._calls.lane(item)
         pending = self._lanes.get(lane)
         if pending is None:
-            pending = self._lanes[lane] = deque([(item, future)])
+            pending = self._lanes[lane] = deque([entry])
             self._senders.start(self._send_lane(lane, pending))
         else:
-            pending.append((item, future))
+            pending.append(entry)
         return future
 
-    async def _send_lane(self, lane: Hashable, pending: deque[tuple[T, asyncio.Future[R]]]) -> None:
+    async def _send_lane(self, lane: Hashable, pending: deque[_Entry[T, R]]) -> None:
         """Sends batches, in order, until nothing is pending."""
+        outage = None
         while pending:
-            batch: list[tuple[T, asyncio.Future[R]]] = []
+            batch: list[_Entry[T, R]] = []
             size = cost = 0
             while pending and cost < PAGE and size < PAGE_BYTES:
-                item, future = pending.popleft()
+                entry = pending.popleft()
+                item, future, _ = entry
                 if not future.cancelled():  # else its caller gave up before it was sent
                     size += self._calls.size(item)
                     cost += self._calls.redis_cost(item, batch[-1][0]) if batch else 1
-                    batch.append((item, future))
-            if batch:
-                await self._send(batch)
+                    batch.append(entry)
+            if batch and outage:
+                outage = await self._send_after_outage(batch, outage)
+            elif batch:
+                outage = await self._send(batch)
         del self._lanes[lane]
 
-    async def _send(self, batch: list[tuple[T, asyncio.Future[R]]]) -> None:
+    async def _send(
+        self, batch: list[_Entry[T, R]], deadline: Deadline | None = None
+    ) -> BaseException | None:
+        """Sends a batch. Returns the error if Redis could not be reached."""
         try:
-            results = await self._engine.run(self._calls.many([item for item, _ in batch]))
+            call = self._calls.many([item for item, _, _ in batch])
+            results = await self._engine.run(call, deadline)
         except BaseException as error:  # noqa: BLE001 - each caller raises it
-            for _, future in batch:
-                if not future.done():
-                    future.set_exception(error)
-            return
-        for (_, future), result in zip(batch, results, strict=True):
+            for _, future, _ in batch:
+                _fail(future, error)
+            was_retried = isinstance(error.__cause__, ConnectionLost)
+            return error if was_retried or isinstance(error, RedisUnreachable) else None
+        for (_, future, _), result in zip(batch, results, strict=True):
             if not future.done():
                 future.set_result(result)
+        return None
+
+    async def _send_after_outage(
+        self, batch: list[_Entry[T, R]], outage: BaseException
+    ) -> BaseException | None:
+        """Sends items that have spent some of their time behind a call that got no answer.
+
+        The call lasts until the deadline of the newest item, but no caller waits beyond its own.
+        """
+        timeout_s = self._engine.call_timeout_s
+        if timeout_s == math.inf:
+            return await self._send(batch)
+        loop = asyncio.get_running_loop()
+        in_time = []
+        left_s = 0.0
+        for item, future, added_at in batch:
+            left_s = added_at + timeout_s - monotonic()
+            if left_s > 0:
+                in_time.append((item, future, added_at))
+                loop.call_later(left_s, _fail, future, outage)
+            else:
+                _fail(future, outage)
+        return await self._send(in_time, Deadline(left_s)) if in_time else outage
 
     async def close(self) -> None:
         """Waits until everything is sent."""
         await self._senders.wait()
+
+
+def _fail(future: asyncio.Future[R], error: BaseException) -> None:
+    if not future.done():
+        future.set_exception(error)

@@ -7,6 +7,7 @@ calls that must stay in order.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol, Self, TypeVar
@@ -15,10 +16,12 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import acl, connect_errors, fake, replication, schema
 from coordq.engine.async_socket import AsyncSocketConnection, is_plain
+from coordq.engine.async_timeout import AnswerTimeout
 from coordq.engine.call import Argument, Call, blocking, next_page
+from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.engine_base import EngineBase
 from coordq.engine.loop_local import LoopLocal
-from coordq.engine.reconnect import retry_until_connected_async
+from coordq.engine.reconnect import raise_unreachable, retry_until_connected_async
 from coordq.engine.redis_errors import (
     REPLACED,
     ConnectionLost,
@@ -38,7 +41,6 @@ from coordq.engine.server_discovery import (
     make_locator,
 )
 from coordq.engine.wire import (
-    CONNECT_TIMEOUT_S,
     REPLY_TIMEOUT_S,
     connection_options,
     pack,
@@ -51,15 +53,21 @@ WINDOW = 4
 """How many calls of run_many run at once."""
 CALLS_MAX = 64
 """How many calls may run at once, each on a connection of its own; the others wait."""
+THREAD_GRACE_S = 0.3
+"""How long after the deadline a call still waits for a thread. The thread watches the deadline too,
+and knows better what went wrong, but it may be stuck, or not have started."""
 
 
 class AsyncServerConnection(Protocol):
-    """One connection: it sends encoded requests, and receives replies in order."""
+    """One connection: it sends encoded requests, and receives replies in order.
+
+    It waits without a limit, so use it within an `AnswerTimeout`.
+    """
 
     async def send(self, packed: bytes) -> None:
         """Send an encoded request."""
 
-    async def receive(self, timeout_s: float | None = None) -> Any:
+    async def receive(self) -> Any:
         """Receive the reply to the oldest open request."""
 
     async def close(self) -> None:
@@ -74,49 +82,48 @@ class AsyncRedisPyConnection:
     def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
         from redis.asyncio import Connection, SSLConnection, UnixDomainSocketConnection
 
+        from coordq.engine import tls
+
         kinds: dict[str, type[Any]] = {
             "tcp": Connection,
             "ssl": SSLConnection,
             "unix": UnixDomainSocketConnection,
         }
         self.endpoint = endpoint
-        # Timeouts are set here: redis-py's own use asyncio.wait_for, which costs a task for each
+        # The engine has timeouts: redis-py's own use asyncio.wait_for, which costs a task for each
         # request, and on Python 3.11 swallows a cancel that comes when the request has just been
         # sent.
         options = options | {"socket_timeout": None}
-        self._name, context = options.pop("client_name"), options.pop("ssl_context", None)
-        self._connection = kinds[endpoint.kind](**options)
+        self._name = options.pop("client_name")
+        self._connection = kinds[endpoint.kind](**tls.without_tls_options(options))
         for name in ("driver_info", "lib_name", "lib_version"):  # as in RedisPyConnection
             setattr(self._connection, name, None)
-        if context is not None:
-            self._connection.ssl_context.context = context
+        if endpoint.kind == "ssl":
+            self._connection.ssl_context.context = tls.make_context(options)
 
     async def open(self) -> AsyncRedisPyConnection:
         """Connect and authenticate."""
+        from ssl import SSLError
+
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S + REPLY_TIMEOUT_S):
-                await self._connection.connect()
-                await self.send(pack(("CLIENT", "SETNAME", self._name)))
-                with ignore_refused_command():  # a connection can do without a name
-                    await self.receive()
-        except BaseException:
+            await self._connection.connect()
+            await self.send(pack(("CLIENT", "SETNAME", self._name)))
+            with ignore_refused_command():  # a connection can do without a name
+                await self.receive()
+        except BaseException as error:
             await self.close()
+            if isinstance(error.__context__, SSLError):
+                raise error.__context__ from None  # redis-py 5 leaves the reason out of its error
             raise
         return self
 
     async def send(self, packed: bytes) -> None:
         """Send an encoded request."""
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            await self._connection.send_packed_command(packed, check_health=False)
+        await self._connection.send_packed_command(packed, check_health=False)
 
-    async def receive(self, timeout_s: float | None = None) -> Any:
+    async def receive(self) -> Any:
         """Receive the reply to the oldest open request."""
-        # with a timeout redis-py would return None when it is over, which is also a valid reply
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._connection.read_response()
-        except TimeoutError as error:
-            raise TimeoutError(f"no answer within {timeout_s} s") from error
+        return await self._connection.read_response()
 
     async def close(self) -> None:
         """Close the connection."""
@@ -147,21 +154,32 @@ class AsyncEngine(EngineBase):
         super().__init__(address, redis_timeout_s=redis_timeout_s, name=name)
         self._locator: ServerLocator | None = None
         self._pools = LoopLocal(_ConnectionPool)
-        self._outdated: set[int] = set()
+        self.outages: dict[int, ConnectionLost] = {}
+        """The shards whose last call has failed, and why."""
 
-    async def run(self, call: Call[T]) -> T:
-        """Run one call.
+    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+        """Run one call. deadline: that of a call which has already begun.
 
         Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
         """
-        async with self._pools.get().free_calls:
-            return await self._run_pooled(call)
+        deadline = deadline or self.new_deadline()
+        free_calls = self._pools.get().free_calls
+        must_wait = free_calls.locked()
+        # This wait needs no timeout, since the calls ahead have earlier deadlines.
+        async with free_calls:
+            if must_wait:
+                outage = self.outages.get(call.shard)
+                if outage is None:  # a burst of calls must not fail while Redis answers
+                    deadline = self.new_deadline()
+                elif deadline.left_s <= 0:
+                    raise_unreachable(outage, self.address.shown, self.redis_timeout_s)
+            return await self._run_pooled(call, deadline)
 
-    async def _run_pooled(self, call: Call[T]) -> T:
+    async def _run_pooled(self, call: Call[T], deadline: Deadline) -> T:
         pool = self._pools.get()
         connection = self._borrow(pool, call.shard)
         try:
-            return await connection.run(call)
+            return await connection.run(call, deadline)
         finally:
             await self._give_back(pool, connection)
 
@@ -184,7 +202,7 @@ class AsyncEngine(EngineBase):
     async def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command on the shard's server and return its raw reply.
 
-        timeout_s: how long a blocking command may block, on top of the usual reply timeout.
+        timeout_s: how long a blocking command may block, on top of `redis_timeout_s`.
         """
         pool = self._pools.get()
         connection = self._borrow(pool, shard)
@@ -227,40 +245,58 @@ class AsyncEngine(EngineBase):
         """
         self._outdated.add(shard)
 
-    async def connect(self, shard: int) -> AsyncServerConnection:
+    async def connect(self, shard: int, deadline: Deadline = NO_DEADLINE) -> AsyncServerConnection:
         """A new connection to the server of `shard`. Raises ConnectionLost, RedisUnreachable."""
         try:
-            connection = await self._connect(shard, refresh=shard in self._outdated)
+            connection = await self._connect(shard, deadline)
         except BaseException:
             self.mark_outdated(shard)
             raise
         self._outdated.discard(shard)
         return connection
 
-    async def _connect(self, shard: int, *, refresh: bool) -> AsyncServerConnection:
+    async def _connect(self, shard: int, deadline: Deadline) -> AsyncServerConnection:
         if self._closed:
             raise closed(self.address.shown)
         if self.address.kind == "fake":
             return fake.AsyncFakeServerConnection(self.address.path)
         try:
             if self._locator is None:
-                self._locator = await asyncio.to_thread(make_locator, self.address)
-            if isinstance(self._locator, StaticLocator):
-                endpoint = self._locator.locate(shard)
-            else:
-                endpoint = await asyncio.to_thread(self._locator.locate, shard, refresh=refresh)
-            if self._pools.get().endpoints.get(shard) != endpoint:
-                await self.close_idle(shard)  # the old server may never answer
-                self._pools.get().endpoints[shard] = endpoint
-            options = await self._options(endpoint)
+                began = clock.monotonic()
+                self._locator = await asyncio.to_thread(make_locator, self.address, deadline)
+                deadline.postpone(clock.monotonic() - began)  # it may have started a server
+            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+                endpoint = await self._locate(self._locator, shard, deadline)
+                options = await self._options(endpoint)
         except connection_errors() as error:
             raise translate(error, "connect", self.address) from error
         kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
-            return await kind(endpoint, options).open()
+            async with AnswerTimeout(deadline.limit_attempt(REPLY_TIMEOUT_S), deadline):
+                return await kind(endpoint, options).open()
         except connection_errors() as error:
-            explain = connect_errors.explain
-            raise await asyncio.to_thread(explain, error, endpoint, self.address) from error
+            raise await self._explain(error, endpoint, deadline) from error
+
+    async def _locate(self, locator: ServerLocator, shard: int, deadline: Deadline) -> Endpoint:
+        if isinstance(locator, StaticLocator):
+            endpoint = locator.locate(shard)
+        else:
+            endpoint = await asyncio.to_thread(
+                locator.locate, shard, refresh=shard in self._outdated, deadline=deadline
+            )
+        if self._pools.get().endpoints.get(shard) != endpoint:
+            await self.close_idle(shard)  # the old server may never answer
+            self._pools.get().endpoints[shard] = endpoint
+        return endpoint
+
+    async def _explain(self, error: Exception, endpoint: Endpoint, deadline: Deadline) -> Exception:
+        try:
+            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+                return await asyncio.to_thread(
+                    connect_errors.explain, error, endpoint, self.address, deadline
+                )
+        except TimeoutError:
+            return translate(error, "connect", self.address)
 
     async def _options(self, endpoint: Endpoint) -> dict[str, Any]:
         """The options of a new connection, with the credentials that are valid now."""
@@ -272,7 +308,9 @@ class AsyncEngine(EngineBase):
             endpoint.kind, options, name=self._name, reply_timeout_s=REPLY_TIMEOUT_S
         )
 
-    async def check_not_replaced(self, connection: AsyncServerConnection) -> None:
+    async def check_not_replaced(
+        self, connection: AsyncServerConnection, deadline: Deadline
+    ) -> None:
         """Raise ConnectionError if the server of a connection was replaced as master."""
         locator = self._locator
         if not (
@@ -281,9 +319,10 @@ class AsyncEngine(EngineBase):
         ):
             return
         if locator.must_ask:
-            replaced = await asyncio.to_thread(locator.replaced, connection.endpoint)
+            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+                replaced = await asyncio.to_thread(locator.replaced, connection.endpoint, deadline)
         else:
-            replaced = locator.replaced(connection.endpoint)
+            replaced = locator.replaced(connection.endpoint, deadline)
         if replaced:
             raise ConnectionError(REPLACED)
 
@@ -295,12 +334,12 @@ class AsyncEngine(EngineBase):
         schema.compare_clocks(info, asked_ms=asked_ms)
         self.shards = await self.run(schema.hello(self.address))
 
-    async def confirm_layout(self, shard: int) -> None:
+    async def confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raise SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
-            await self._run_pooled(schema.hello(self.address, known=self.shards))
+            await self._run_pooled(schema.hello(self.address, known=self.shards), deadline)
         if shard:
-            await self._run_pooled(schema.copy_layout(shard, self.shards))
+            await self._run_pooled(schema.copy_layout(shard, self.shards), deadline)
 
     async def close(self) -> None:
         """Close all connections. Closing twice is fine."""
@@ -321,17 +360,20 @@ class AsyncEngine(EngineBase):
 class DedicatedConnection:
     """One connection to one shard, which is replaced when it breaks. Not for concurrent use."""
 
-    __slots__ = ("_engine", "connection", "shard")
+    __slots__ = ("_deadline", "_engine", "connection", "shard")
 
     def __init__(
         self, engine: AsyncEngine, shard: int, connection: AsyncServerConnection | None
     ) -> None:
         self._engine = engine
+        self._deadline = NO_DEADLINE
+        """That of the present call."""
         self.shard = shard
         self.connection = connection
 
-    async def run(self, call: Call[T]) -> T:
-        """Run one call; the same errors as AsyncEngine.run."""
+    async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+        """Run one call; the same arguments and errors as AsyncEngine.run."""
+        self._deadline = deadline or self._engine.new_deadline()
         packed = self._engine.encoder.pack(call)
         if call.replicas:
             await self._check_replicas()
@@ -342,37 +384,50 @@ class DedicatedConnection:
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command; timeout_s as in AsyncEngine.execute."""
+        self._deadline = self._engine.new_deadline()
         packed, name = pack(command), str(command[0])
         return await self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
 
     async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        engine = self._engine
         try:
-            return await attempt()
-        except ConnectionLost:
-            engine = self._engine
+            reply = await attempt()
+        except ConnectionLost as error:
+            # A copy, since the traceback of the error would keep the call's arguments alive.
+            engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
             await engine.close_idle(self.shard)
-            return await retry_until_connected_async(
-                attempt, where=engine.address.shown, redis_timeout_s=engine.redis_timeout_s
+            where = engine.address.shown
+            if self._deadline.left_s <= 0:
+                raise_unreachable(error, where, engine.redis_timeout_s)
+            reply = await retry_until_connected_async(
+                attempt,
+                where=where,
+                redis_timeout_s=engine.redis_timeout_s,
+                deadline=self._deadline,
             )
+        engine.outages.pop(self.shard, None)
+        return reply
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
         """Run plain commands together, and only once; returns their raw replies.
 
         Returns None when one of them failed or got no reply: any of them may have had its effect.
         """
+        self._deadline = self._engine.new_deadline()
         try:
-            connection = self.connection or await self._engine.connect(self.shard)
+            connection = self.connection or await self._engine.connect(self.shard, self._deadline)
         except ConnectionLost:
             return None
         self.connection, replies, failed = None, [], False
         try:
-            await connection.send(b"".join(map(pack, commands)))
-            for _ in commands:
-                try:
-                    replies.append(await connection.receive(REPLY_TIMEOUT_S))
-                except reply_errors():
-                    failed = True  # the others still get their replies
-            await self._engine.check_not_replaced(connection)
+            async with AnswerTimeout(self._deadline.limit(REPLY_TIMEOUT_S), self._deadline):
+                await connection.send(b"".join(map(pack, commands)))
+                for _ in commands:
+                    try:
+                        replies.append(await connection.receive())
+                    except reply_errors():
+                        failed = True  # the others still get their replies
+            await self._engine.check_not_replaced(connection, self._deadline)
         except connection_errors():
             self._engine.mark_outdated(self.shard)
             await connection.close()
@@ -396,7 +451,7 @@ class DedicatedConnection:
         try:
             return await self._run_by_sha_or_source(call, packed)
         except SchemaMismatch:
-            await self._engine.confirm_layout(self.shard)
+            await self._engine.confirm_layout(self.shard, self._deadline)
             return await self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
 
     async def _run_by_sha_or_source(self, call: Call[Any], packed: bytes) -> Any:
@@ -424,12 +479,16 @@ class DedicatedConnection:
     async def _round_trip(self, packed: bytes, what: str, block_s: float = 0.0) -> Any:
         connection = self.connection
         if connection is None:
-            connection = await self._engine.connect(self.shard)
+            connection = await self._engine.connect(self.shard, self._deadline)
         self.connection = None
+        wait_s = self._deadline.limit_attempt(REPLY_TIMEOUT_S)
+        if block_s:
+            self._deadline.postpone(block_s)
         try:
-            await connection.send(packed)
-            reply = await connection.receive(block_s + REPLY_TIMEOUT_S)
-            await self._engine.check_not_replaced(connection)
+            async with AnswerTimeout(wait_s, self._deadline, block_s):
+                await connection.send(packed)
+                reply = await connection.receive()
+            await self._engine.check_not_replaced(connection, self._deadline)
         except connection_errors() as error:
             translated = translate(error, what, self._engine.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):

@@ -51,7 +51,7 @@ class AsyncSocketConnection:
             for command in self._handshake():
                 await self.send(pack(command))
                 with ignore_refused_command() if command[0] == "CLIENT" else nullcontext():
-                    await self.receive(self._options["socket_timeout"])
+                    await self.receive()
         except BaseException:
             await self.close()
             raise
@@ -101,23 +101,19 @@ class AsyncSocketConnection:
         self._check_open()
         self._writer.write(packed)
         if self._writer.transport.get_write_buffer_size():
-            async with asyncio.timeout(self._options["socket_timeout"]):
-                await self._writer.drain()
+            await self._writer.drain()
 
-    async def receive(self, timeout_s: float | None = None) -> Any:
+    async def receive(self) -> Any:
         """Receive the reply to the oldest open request."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                while (reply := self._parser.gets()) is False:
-                    if not (data := await self._reader.read(READ_BYTES)):
-                        raise ConnectionResetError("Connection closed by server.")
-                    self._parser.feed(data)
-        except TimeoutError as error:
-            raise TimeoutError(f"no answer within {timeout_s} s") from error
+        while (reply := self._parser.gets()) is False:
+            if not (data := await self._reader.read(READ_BYTES)):
+                raise ConnectionResetError("Connection closed by server.")
+            self._parser.feed(data)
         if isinstance(reply, ReplyError):
             raise reply
         return reply
 
     async def close(self) -> None:
         """Close the connection."""
-        self._writer.close()
+        # `close` would keep the socket until a silent server has taken the rest of a request.
+        self._writer.transport.abort()

@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from coordq.engine import schema
+from coordq.engine.deadline import Deadline
 from coordq.engine.redis_errors import connection_errors, translate
 from coordq.engine.redis_url import RedisURL, wrong_url
 from coordq.engine.wire import connection_options, pack
@@ -26,12 +27,15 @@ TIMEOUT_S: Final = 0.5
 """How long to wait for the server's answer to each attempt."""
 
 
-def explain(error: Exception, endpoint: Endpoint, address: RedisURL) -> Exception:
+def explain(
+    error: Exception, endpoint: Endpoint, address: RedisURL, deadline: Deadline
+) -> Exception:
     """What to raise because connecting to `endpoint` failed with `error`. It may block."""
     scheme, _, rest = address.shown.partition("?")[0].partition("://")
     if endpoint.kind == "ssl":
         is_silent = "Timeout" in repr(error) or "WRONG_VERSION" in str(error) or _was_closed(error)
-        if is_silent and _first_reply(endpoint, b"PING\r\n").startswith((b"+", b"-")):
+        wait_s = deadline.limit(TIMEOUT_S)
+        if is_silent and _first_reply(endpoint, b"PING\r\n", wait_s).startswith((b"+", b"-")):
             plain = scheme.replace("rediss", "redis")
             return wrong_url(address, "does not use TLS", f"{plain}://{rest}")
         error = _tls_alert(endpoint, error)
@@ -82,16 +86,16 @@ def _tls_alert(endpoint: Endpoint, error: Exception) -> Exception:
     timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
     try:
         # `connect` would write at once, and there is no public way to only read.
-        with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # type: ignore[no-untyped-call]  # noqa: SLF001
+        with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # noqa: SLF001
             connection.recv(512)
     except connection_errors() as alert:
         return alert if "ALERT" in str(alert) else error
     return error
 
 
-def _first_reply(endpoint: Endpoint, request: bytes) -> bytes:
+def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) -> bytes:
     """What the server answers to `request` without TLS; empty if it does not."""
-    with suppress(OSError), _connect(endpoint) as connection:
+    with suppress(OSError), _connect(endpoint, wait_s) as connection:
         if request:
             connection.sendall(request)
         return connection.recv(512)
@@ -112,12 +116,12 @@ def _has_tls(endpoint: Endpoint) -> bool:
     return True
 
 
-def _connect(endpoint: Endpoint) -> socket.socket:
+def _connect(endpoint: Endpoint, wait_s: float = TIMEOUT_S) -> socket.socket:
     options = endpoint.options
     if endpoint.kind == "unix":
         connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(TIMEOUT_S)
+        connection.settimeout(wait_s)
         connection.connect(str(options["path"]))
         return connection
     address = (options.get("host", "localhost"), options.get("port", 6379))
-    return socket.create_connection(address, TIMEOUT_S)
+    return socket.create_connection(address, wait_s)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coordq.engine.deadline import ANSWER_MIN_S, Deadline
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import CommandEncoder
 from coordq.errors import SchemaMismatch
@@ -22,6 +24,36 @@ class EngineBase:
         self._name = name
         self._shards = 1
         self._closed = False
+        self._has_deadlines = True
+        self._closing: Deadline | None = None
+        self._outdated: set[int] = set()
+        """The shards whose server is looked up again before the next connection."""
+
+    @property
+    def call_timeout_s(self) -> float:
+        """How long a call may take, with all its attempts."""
+        if self.redis_timeout_s is None or not self._has_deadlines:
+            return math.inf
+        return max(self.redis_timeout_s, ANSWER_MIN_S)
+
+    def new_deadline(self) -> Deadline:
+        """The deadline of a call that begins now."""
+        if self._closing is not None and self._outdated:
+            return Deadline(self._closing.left_s)
+        return Deadline(self.call_timeout_s)
+
+    def begin_closing(self) -> None:
+        """Let the last calls of a client share one deadline, if Redis does not answer them."""
+        self._closing = self.new_deadline()
+
+    def limit_only_retries(self, seconds: float) -> None:
+        """Repeat a failed call for `seconds`, but give every attempt its full time.
+
+        This is for processes that repeat their calls themselves. With a short deadline, a slow
+        Redis would get none of their heartbeats.
+        """
+        self.redis_timeout_s = seconds
+        self._has_deadlines = False
 
     @property
     def shards(self) -> int:

@@ -41,11 +41,14 @@ class FakeServerConnection:
         self._client.response_callbacks.clear()
         self._sent: list[list[bytes]] = []
 
+    def set_timeout(self, seconds: float) -> None:
+        """Do nothing: a fake server always answers."""
+
     def send(self, packed: bytes) -> None:
         """Store the request; `receive` runs it."""
         self._sent += decode_commands(packed)
 
-    def receive(self, timeout_s: float | None = None) -> Any:
+    def receive(self) -> Any:
         """Run the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
@@ -73,7 +76,7 @@ class AsyncFakeServerConnection:
         """Store the request; `receive` runs it."""
         self._sent += decode_commands(packed)
 
-    async def receive(self, timeout_s: float | None = None) -> Any:
+    async def receive(self) -> Any:
         """Run the oldest request."""
         name, *args = self._sent.pop(0)
         if name == b"INFO":
@@ -83,4 +86,4 @@ class AsyncFakeServerConnection:
     async def close(self) -> None:
         """Drop requests that have not run."""
         self._sent.clear()
-        await self._client.aclose()
+        await self._client.connection_pool.disconnect()

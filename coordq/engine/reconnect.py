@@ -6,9 +6,11 @@ the clients of a fleet do not all come back at once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn, TypeVar
 
+from coordq.engine.deadline import WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.errors import RedisUnreachable
 
@@ -17,22 +19,26 @@ FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
 
 
-def _retry_options(redis_timeout_s: float | None) -> dict[str, object]:
+def _retry_options(redis_timeout_s: float | None, deadline: Deadline) -> dict[str, object]:
     import tenacity
+
+    backoff = tenacity.wait_random_exponential(multiplier=FIRST_WAIT_S, max=LONGEST_WAIT_S)
+    # This ends before the call's own deadline if the timeout is very short, or the command blocks.
+    retries = Deadline(math.inf if redis_timeout_s is None else redis_timeout_s)
+
+    def left_s() -> float:
+        return max(0.0, min(retries.left_s, deadline.left_s - WAIT_MIN_S))
 
     return {
         "retry": tenacity.retry_if_exception_type(ConnectionLost),
-        "wait": tenacity.wait_random_exponential(multiplier=FIRST_WAIT_S, max=LONGEST_WAIT_S),
-        "stop": tenacity.stop_never
-        if redis_timeout_s is None
-        else tenacity.stop_after_delay(redis_timeout_s),
+        "wait": lambda state: min(backoff(state), left_s()),
+        "stop": lambda _state: left_s() == 0,
         "reraise": True,
     }
 
 
-def _raise_unreachable(
-    error: ConnectionLost, where: str, redis_timeout_s: float | None
-) -> NoReturn:
+def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float | None) -> NoReturn:
+    """Raise the error of a call that gives up after `error`."""
     if error.refusal is not None:
         raise error.refusal from error
     raise RedisUnreachable(
@@ -43,22 +49,26 @@ def _raise_unreachable(
 
 
 def retry_until_connected(
-    attempt: Callable[[], T], *, where: str, redis_timeout_s: float | None
+    attempt: Callable[[], T], *, where: str, redis_timeout_s: float | None, deadline: Deadline
 ) -> T:
-    """Repeat `attempt` on ConnectionLost, for `redis_timeout_s` seconds (None: for ever).
+    """Repeat `attempt` on ConnectionLost, until the deadline and for `redis_timeout_s` at most.
 
     Raises RedisUnreachable, or the error that the last ConnectionLost carries.
     """
     import tenacity
 
     try:
-        return tenacity.Retrying(**_retry_options(redis_timeout_s))(attempt)  # type: ignore[arg-type]
+        return tenacity.Retrying(**_retry_options(redis_timeout_s, deadline))(attempt)  # type: ignore[arg-type]
     except ConnectionLost as error:
-        _raise_unreachable(error, where, redis_timeout_s)
+        raise_unreachable(error, where, redis_timeout_s)
 
 
 async def retry_until_connected_async(
-    attempt: Callable[[], Awaitable[T]], *, where: str, redis_timeout_s: float | None
+    attempt: Callable[[], Awaitable[T]],
+    *,
+    where: str,
+    redis_timeout_s: float | None,
+    deadline: Deadline,
 ) -> T:
     """`retry_until_connected` for coroutines."""
     import tenacity
@@ -68,7 +78,7 @@ async def retry_until_connected_async(
         return await attempt()
 
     try:
-        retrying = tenacity.AsyncRetrying(**_retry_options(redis_timeout_s))  # type: ignore[arg-type]
+        retrying = tenacity.AsyncRetrying(**_retry_options(redis_timeout_s, deadline))  # type: ignore[arg-type]
         return await retrying(attempted)
     except ConnectionLost as error:
-        _raise_unreachable(error, where, redis_timeout_s)
+        raise_unreachable(error, where, redis_timeout_s)

@@ -313,28 +313,15 @@ def _check_tls(url: str, options: dict[str, Any]) -> None:
     """Try the TLS options now: when connecting, a missing file would look like an outage."""
     import ssl
 
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    from coordq.engine import tls
 
-    def load_certificate(_: str) -> None:
-        files = options.get("ssl_certfile", ""), options.get("ssl_keyfile")
-        context.load_cert_chain(*files, password=options.get("ssl_password", ""))
-
-    checks: dict[str, Callable[[Any], object]] = {
-        "ssl_ca_certs": context.load_verify_locations,
-        "ssl_ca_data": lambda data: context.load_verify_locations(cadata=data),
-        "ssl_ca_path": lambda path: Path(path).stat(),
-        "ssl_keyfile": load_certificate,
-        "ssl_certfile": load_certificate,
-        "ssl_ciphers": context.set_ciphers,
-        "ssl_min_version": ssl.TLSVersion,
-    }
-    for name, value in options.items():
+    for name in options:
         if "ocsp" in name:
-            raise _invalid(url, f"{name} cannot be set: redis-py has no OCSP for asyncio")
-        try:
-            checks.get(name, str)(value)
-        except (OSError, ValueError) as error:
-            raise _invalid(url, f"{name} cannot be used: {error}") from None
+            raise _invalid(url, f"{name} cannot be set: Python's ssl module has no OCSP")
+    try:
+        tls.configure(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), options)
+    except OSError as error:
+        raise _invalid(url, str(error)) from None
 
 
 def _parse_hosts(

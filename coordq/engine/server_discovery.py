@@ -9,8 +9,8 @@ redis-py is imported only for sentinels and clusters.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from coordq.base.clock import monotonic
 from coordq.engine import connect_errors, keys, schema
+from coordq.engine.deadline import NO_DEADLINE, WAIT_MIN_S, Deadline
 from coordq.engine.redis_errors import (
     ConnectionLost,
     connection_errors,
@@ -25,7 +26,7 @@ from coordq.engine.redis_errors import (
     translate,
 )
 from coordq.engine.redis_url import RedisURL, server_options
-from coordq.engine.wire import CONNECT_TIMEOUT_S, connection_options, pack
+from coordq.engine.wire import CONNECT_TIMEOUT_S, connection_options, limit_timeouts, pack
 from coordq.errors import CoordqError, RedisAccessDenied
 
 if TYPE_CHECKING:
@@ -50,7 +51,9 @@ class Endpoint:
 class ServerLocator(Protocol):
     """Finds the server of a shard."""
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+    def locate(
+        self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
+    ) -> Endpoint:
         """The endpoint of `shard`. refresh: look it up again, instead of using the last answer.
 
         Raises ConnectionLost, or an error of coordq if asking again would not help.
@@ -58,6 +61,23 @@ class ServerLocator(Protocol):
 
     def close(self) -> None:
         """Release what keeps the server running."""
+
+
+@contextmanager
+def _holding(lock: Lock, deadline: Deadline) -> Iterator[None]:
+    """Holds a lock of a locator. Raises ConnectionLost if it is not free by the deadline."""
+    while not lock.acquire(timeout=deadline.limit(CONNECT_TIMEOUT_S)):
+        if deadline.left_s <= 0:
+            raise ConnectionLost("an earlier call is still looking for the server")
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _node_timeout_s(deadline: Deadline) -> float:
+    """How long to wait for one node. A silent one must leave time for the others, and the call."""
+    return min(CONNECT_TIMEOUT_S, max(deadline.left_s / 3, WAIT_MIN_S))
 
 
 class _NodeClient:
@@ -69,36 +89,38 @@ class _NodeClient:
         self._pid = 0
         self.has_answered = False
 
-    def ask(self, endpoint: Endpoint, *command: str) -> Any:
+    def ask(self, endpoint: Endpoint, *command: str, deadline: Deadline) -> Any:
         """The raw reply to a command. Raises ConnectionLost, or an error of coordq."""
         kept = self._connection
         if kept is not None and (self._pid, kept.endpoint) == (os.getpid(), endpoint):
             with suppress(*connection_errors()):  # it may have been closed long ago
-                return self._exchange(command)
+                return self._exchange(command, deadline)
         self.close()
-        self._connection, self._pid = self._connect(endpoint), os.getpid()
+        self._connection, self._pid = self._connect(endpoint, deadline), os.getpid()
         try:
-            return self._exchange(command)
+            return self._exchange(command, deadline)
         except connection_errors() as error:
             if isinstance(error, reply_errors()):
                 with suppress(*connection_errors()):
-                    schema.check_mode(schema.read_info(self._exchange(("INFO",))), self._address)
+                    info = self._exchange(("INFO",), deadline)
+                    schema.check_mode(schema.read_info(info), self._address)
             raise translate(error, " ".join(command[:2])) from error
 
-    def _connect(self, endpoint: Endpoint) -> RedisPyConnection:
+    def _connect(self, endpoint: Endpoint, deadline: Deadline) -> RedisPyConnection:
         from coordq.engine.sync_connection import RedisPyConnection
 
         options = connection_options(
             endpoint.kind, dict(endpoint.options), name="coordq", reply_timeout_s=CONNECT_TIMEOUT_S
         )
         try:
-            return RedisPyConnection(endpoint, options)
+            return RedisPyConnection(endpoint, limit_timeouts(options, _node_timeout_s(deadline)))
         except connection_errors() as error:
-            raise connect_errors.explain(error, endpoint, self._address) from error
+            raise connect_errors.explain(error, endpoint, self._address, deadline) from error
 
-    def _exchange(self, command: tuple[str, ...]) -> Any:
+    def _exchange(self, command: tuple[str, ...], deadline: Deadline) -> Any:
         assert self._connection is not None
         try:
+            self._connection.set_timeout(_node_timeout_s(deadline))
             self._connection.send(pack(command))
             return self._connection.receive()
         except BaseException as error:
@@ -131,7 +153,9 @@ class StaticLocator:
         kind, _ = server_options(address.url)
         self._endpoint = Endpoint(kind, address.options)
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+    def locate(
+        self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
+    ) -> Endpoint:
         """The server."""
         return self._endpoint
 
@@ -142,16 +166,18 @@ class StaticLocator:
 class EmbeddedLocator:
     """The embedded server of this machine, which is started again if it has died."""
 
-    def __init__(self, address: RedisURL) -> None:
+    def __init__(self, address: RedisURL, deadline: Deadline) -> None:
         from coordq.engine.embedded import server
 
         self._ensure = server.ensure
-        self._handle = server.attach(Path(address.path))
+        self._handle = server.attach(Path(address.path), deadline=deadline)
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+    def locate(
+        self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
+    ) -> Endpoint:
         """The server's socket."""
         if refresh:
-            self._ensure(self._handle)
+            self._ensure(self._handle, deadline=deadline)
         return Endpoint("unix", {"path": str(self._handle.socket)})
 
     def close(self) -> None:
@@ -179,28 +205,35 @@ class SentinelLocator:
         """Whether `replaced` is going to ask the sentinels."""
         return monotonic() >= self._ask_at
 
-    def replaced(self, endpoint: Endpoint) -> bool:
+    def replaced(self, endpoint: Endpoint, deadline: Deadline = NO_DEADLINE) -> bool:
         """Whether the sentinels name another master than `endpoint`.
 
         They are asked once a second at most. A master that was frozen, and was replaced meanwhile,
         continues as before until a sentinel reconfigures it, about ten seconds later. What it
         writes in that time is lost. While no sentinel answers, it counts as the master.
         """
-        with self._asking:
-            if self.must_ask:
-                pause_s = MASTER_VALID_S
-                try:
-                    self.locate(0, refresh=True)
-                except (ConnectionLost, CoordqError):
-                    pause_s = SENTINELS_PAUSE_S
-                self._ask_at = monotonic() + pause_s
+        if self.must_ask:
+            with suppress(ConnectionLost), _holding(self._asking, deadline):
+                self._confirm_master(deadline)
         return self._known != endpoint
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+    def _confirm_master(self, deadline: Deadline) -> None:
+        if not self.must_ask:
+            return  # another thread has asked meanwhile
+        pause_s = MASTER_VALID_S
+        try:
+            self.locate(0, refresh=True, deadline=deadline)
+        except (ConnectionLost, CoordqError):
+            pause_s = SENTINELS_PAUSE_S
+        self._ask_at = monotonic() + pause_s
+
+    def locate(
+        self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
+    ) -> Endpoint:
         """The master."""
-        with self._lock:
+        with _holding(self._lock, deadline):
             if self._known is None or refresh:
-                host, port = self._ask_sentinels()
+                host, port = self._ask_sentinels(deadline)
                 self._known = Endpoint(self._kind, {**self._options, "host": host, "port": port})
             return self._known
 
@@ -220,12 +253,14 @@ class SentinelLocator:
                 options[name] = value
         return Endpoint(kind, options)
 
-    def _ask_sentinels(self) -> tuple[str, int]:
+    def _ask_sentinels(self, deadline: Deadline) -> tuple[str, int]:
         """Ask for the master. The sentinel that answered is asked first the next time."""
         service, failures = self._address.service, list[Exception]()
         for at, host in enumerate(self._hosts):
             try:
-                found = self._ask(host, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", service)
+                found = self._ask(
+                    host, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", service, deadline=deadline
+                )
             except (ConnectionLost, CoordqError) as error:
                 failures.append(error)
                 continue
@@ -236,15 +271,15 @@ class SentinelLocator:
             failures.append(ConnectionLost("a sentinel does not know it"))
         raise self._client.error_for(failures, f"No master found for {service!r}: ")
 
-    def _ask(self, host: tuple[str, int], *command: str) -> Any:
+    def _ask(self, host: tuple[str, int], *command: str, deadline: Deadline) -> Any:
         try:
-            return self._client.ask(self._sentinel_endpoint(host), *command)
+            return self._client.ask(self._sentinel_endpoint(host), *command, deadline=deadline)
         except (ConnectionLost, CoordqError) as error:
             if not isinstance(getattr(error, "refusal", error), RedisAccessDenied):
                 raise
         self._needs_login = not self._needs_login
         try:
-            return self._client.ask(self._sentinel_endpoint(host), *command)
+            return self._client.ask(self._sentinel_endpoint(host), *command, deadline=deadline)
         except RedisAccessDenied as error:
             raise RedisAccessDenied(
                 f"Sentinel {host[0]}:{host[1]}: {error.message} If the Sentinels have a login of "
@@ -269,20 +304,22 @@ class ClusterLocator:
         self._slots: list[tuple[int, int, tuple[str, int]]] = []
         self._lock = Lock()
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+    def locate(
+        self, shard: int, *, refresh: bool = False, deadline: Deadline = NO_DEADLINE
+    ) -> Endpoint:
         """The primary of the shard's slot."""
         from redis.crc import key_slot
 
         slot = key_slot(keys.root(self._namespace, shard).encode())
-        with self._lock:
+        with _holding(self._lock, deadline):
             if refresh or not self._slots:
-                self._refresh()
+                self._refresh(deadline)
             for first, last, (host, port) in self._slots:
                 if first <= slot <= last:
                     return Endpoint(self._kind, {**self._options, "host": host, "port": port})
         raise ConnectionLost(f"no node of the cluster serves slot {slot}")
 
-    def _refresh(self) -> None:
+    def _refresh(self, deadline: Deadline) -> None:
         """Ask the nodes in turn, each time beginning with another.
 
         A node that is cut off from the others answers as well, with what was true before.
@@ -291,10 +328,13 @@ class ClusterLocator:
         for host, port in self._nodes:
             endpoint = Endpoint(self._kind, {**self._options, "host": host, "port": port})
             try:
-                slots, known = _read_slots(self._client.ask(endpoint, "CLUSTER", "SLOTS"), host)
+                reply = self._client.ask(endpoint, "CLUSTER", "SLOTS", deadline=deadline)
             except (ConnectionLost, CoordqError) as error:
                 failures.append(error)
+                if deadline.left_s <= 0:
+                    break
             else:
+                slots, known = _read_slots(reply, host)
                 self._slots, self._client.has_answered = slots, True
                 asked = self._nodes[: len(failures) + 1]
                 rest = self._nodes[len(failures) + 1 :]
@@ -302,6 +342,8 @@ class ClusterLocator:
                 return
             finally:
                 self._client.close()
+        # The next call begins with the nodes that this one had no time for.
+        self._nodes = self._nodes[len(failures) :] + self._nodes[: len(failures)]
         raise self._client.error_for(failures)
 
     def close(self) -> None:
@@ -328,14 +370,15 @@ def _host(name: bytes | str | None) -> str:
     return name.decode() if isinstance(name, bytes) else name or ""
 
 
-def make_locator(address: RedisURL) -> ServerLocator:
+def make_locator(address: RedisURL, deadline: Deadline = NO_DEADLINE) -> ServerLocator:
     """The locator for a URL.
 
     Raises RedisUnreachable (embedded-server-failed) when its server cannot be started.
     """
+    if address.kind == "embedded":
+        return EmbeddedLocator(address, deadline)
     kinds: dict[str, Callable[[RedisURL], ServerLocator]] = {
         "plain": StaticLocator,
-        "embedded": EmbeddedLocator,
         "sentinel": SentinelLocator,
         "cluster": ClusterLocator,
     }

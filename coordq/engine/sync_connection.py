@@ -12,32 +12,43 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis
 
+from coordq.engine import tls
 from coordq.engine.redis_errors import ignore_refused_command
 from coordq.engine.wire import pack
 
 if TYPE_CHECKING:
-    import ssl
-
     from coordq.engine.server_discovery import Endpoint
+
+TIMEOUT_PRECISION_S: Final = 0.01
+"""Changing the timeout of a socket costs a system call, so smaller changes are not made."""
 
 
 class TLSConnection(redis.SSLConnection):
-    """redis-py's TLS connection, which can also use an SSL context of the application."""
+    """redis-py's TLS connection, with the SSL context of `coordq.engine.tls`."""
 
-    def __init__(self, ssl_context: ssl.SSLContext | None = None, **options: Any) -> None:
-        super().__init__(**options)
-        self._given_context = ssl_context
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**tls.without_tls_options(options))
+        self._tls_options = options
 
-    def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
-        if self._given_context is None:
-            return super()._wrap_socket_with_ssl(sock)  # type: ignore[no-untyped-call]
-        return self._given_context.wrap_socket(sock, server_hostname=self.host)
+    def _connect(self) -> socket.socket:
+        context = tls.make_context(self._tls_options)
+        # This is the only hook that all versions of redis-py have.
+        with redis.Connection._connect(self) as plain:  # noqa: SLF001
+            return context.wrap_socket(plain, server_hostname=self.host)
+
+
+class UnixConnection(redis.UnixDomainSocketConnection):
+    """redis-py's connection to a Unix socket, which in version 5.0 forgets its timeout."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)  # type: ignore[no-untyped-call]
+        self.socket_timeout = options.get("socket_timeout")
 
 
 CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
     "tcp": redis.Connection,
     "ssl": TLSConnection,
-    "unix": redis.UnixDomainSocketConnection,
+    "unix": UnixConnection,
 }
 
 
@@ -47,7 +58,7 @@ class RedisPyConnection:
     options: those that `wire.connection_options` returns.
     """
 
-    __slots__ = ("_connection", "endpoint")
+    __slots__ = ("_connection", "_socket", "endpoint")
 
     def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
         self.endpoint = endpoint
@@ -56,6 +67,7 @@ class RedisPyConnection:
         # Without these redis-py sends no CLIENT SETINFO, which no ACL rule of Redis 7.0 can allow.
         vars(self._connection).update(driver_info=None, lib_name=None, lib_version=None)
         self._connection.connect()
+        self._socket: socket.socket = self._connection._sock  # noqa: SLF001 - there is no public way
         try:
             self.send(pack(("CLIENT", "SETNAME", options["client_name"])))
             with ignore_refused_command():
@@ -64,15 +76,18 @@ class RedisPyConnection:
             self.close()
             raise
 
+    def set_timeout(self, seconds: float) -> None:
+        """Limit each wait of `send` and `receive` from now on."""
+        if abs(seconds - (self._socket.gettimeout() or 0)) > TIMEOUT_PRECISION_S:
+            self._socket.settimeout(seconds)
+
     def send(self, packed: bytes) -> None:
         """Send an encoded request."""
         self._connection.send_packed_command((packed,), check_health=False)
 
-    def receive(self, timeout_s: float | None = None) -> Any:
+    def receive(self) -> Any:
         """Receive the reply to the oldest open request."""
-        if timeout_s is None:
-            return self._connection.read_response()
-        return self._connection.read_response(timeout=timeout_s)
+        return self._connection.read_response()
 
     def close(self) -> None:
         """Close the connection."""
@@ -80,4 +95,4 @@ class RedisPyConnection:
 
     def fileno(self) -> int:
         """The descriptor of its socket, to wait for a reply."""
-        return int(self._connection._sock.fileno())  # noqa: SLF001 - there is no public way
+        return self._socket.fileno()

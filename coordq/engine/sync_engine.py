@@ -1,18 +1,20 @@
 """The sync engine: runs calls on the server that holds their shard.
 
 It is thread-safe: each call takes a connection for its shard from a pool. A forked child starts
-with an empty pool. A lost connection is replaced and the call repeated, for up to `redis_timeout_s`
-seconds.
+with an empty pool. A lost connection is replaced and the call repeated, until `redis_timeout_s`
+seconds have passed since it began.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 import redis
@@ -21,8 +23,9 @@ from coordq.base import clock
 from coordq.base.blocking_waits import blocking_call_hook
 from coordq.engine import acl, connect_errors, fake, replication, schema
 from coordq.engine.call import Argument, Call, next_page
+from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.engine_base import EngineBase
-from coordq.engine.reconnect import retry_until_connected
+from coordq.engine.reconnect import raise_unreachable, retry_until_connected
 from coordq.engine.redis_errors import (
     REPLACED,
     ConnectionLost,
@@ -34,7 +37,7 @@ from coordq.engine.redis_errors import (
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection
-from coordq.engine.wire import REPLY_TIMEOUT_S, connection_options, pack, read_reply
+from coordq.engine.wire import REPLY_TIMEOUT_S, connection_options, limit_timeouts, pack, read_reply
 from coordq.errors import RedisAccessDenied, RedisFull, SchemaMismatch
 
 T = TypeVar("T")
@@ -50,10 +53,13 @@ BATCHES_MAX = 8
 class ServerConnection(Protocol):
     """One connection: it sends encoded requests, and receives replies in order."""
 
+    def set_timeout(self, seconds: float) -> None:
+        """Limit each wait of `send` and `receive` from now on."""
+
     def send(self, packed: bytes) -> None:
         """Send an encoded request."""
 
-    def receive(self, timeout_s: float | None = None) -> Any:
+    def receive(self) -> Any:
         """Receive the reply to the oldest open request."""
 
     def close(self) -> None:
@@ -61,7 +67,7 @@ class ServerConnection(Protocol):
 
 
 @contextmanager
-def _wait_for_turn(callers: list[threading.Lock]) -> Iterator[None]:
+def _wait_for_turn(callers: list[threading.Lock], deadline: Deadline) -> Iterator[None]:
     """Waits until the caller is among the first CALLS_MAX `callers`. Raises ConnectionLost.
 
     A semaphore would let busy greenlets overtake the others for ever, lose a permit to Ctrl-C, and
@@ -71,7 +77,7 @@ def _wait_for_turn(callers: list[threading.Lock]) -> Iterator[None]:
     try:
         callers.append(gate)
         while gate not in callers[:CALLS_MAX]:
-            if not gate.acquire(timeout=REPLY_TIMEOUT_S):
+            if not gate.acquire(timeout=deadline.limit(REPLY_TIMEOUT_S)) or deadline.left_s <= 0:
                 raise ConnectionLost("earlier calls are still waiting for it")
         yield
     finally:
@@ -88,29 +94,27 @@ class Engine(EngineBase):
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         super().__init__(address, redis_timeout_s=redis_timeout_s, name=name)
         self._locator: ServerLocator | None = (
-            None if address.kind == "fake" else make_locator(address)
+            None if address.kind == "fake" else make_locator(address, self.new_deadline())
         )
+        self._reply_timeout_s: float = address.options.get("socket_timeout", REPLY_TIMEOUT_S)
         self.drop_connections()
         _engines.add(self)
 
     # -- calls ---------------------------------------------------------------------------------
 
-    def run(self, call: Call[T]) -> T:
-        """Run one call.
+    def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
+        """Run one call. deadline: that of a call which has already begun.
 
         Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
         """
         packed = self.encoder.pack(call)
+        deadline = deadline or self.new_deadline()
         if call.replicas:
             self._check_replicas(call.shard)
         try:
-            reply = self._run_script(call, packed)
-        except ConnectionLost:
-            reply = retry_until_connected(
-                lambda: self._run_script(call, packed, refresh=True),
-                where=self.address.shown,
-                redis_timeout_s=self.redis_timeout_s,
-            )
+            reply = self._run_script(call, packed, deadline)
+        except ConnectionLost as error:
+            reply = self._repeat(partial(self._run_script, call, packed, deadline), error, deadline)
         while call.paged and reply[0]:
             reply = self.run(next_page(call, reply))
         return read_reply(call, reply)
@@ -119,7 +123,7 @@ class Engine(EngineBase):
         """Run calls of any shards, in order. The next is sent before the last has its reply."""
         if len(self._batches) >= BATCHES_MAX:
             return [self.run(call) for call in calls]
-        with _wait_for_turn(self._batches):
+        with _wait_for_turn(self._batches, NO_DEADLINE):
             return self._run_pipelined(calls)
 
     def _run_pipelined(self, calls: Iterable[Call[T]]) -> list[T]:
@@ -127,11 +131,15 @@ class Engine(EngineBase):
         pending: deque[tuple[Call[T], ServerConnection | None]] = deque()
         try:
             for call in calls:
-                pending.append((call, self._send(call)))
-                if len(pending) >= SENT_AHEAD_MAX:
-                    results.append(self._receive(*pending.popleft()))
+                deadline = self.new_deadline()
+                connection = self._send(call, deadline)
+                pending.append((call, connection))
+                # Nothing is sent ahead of a call that could not be sent: it would wait as long.
+                while pending and (connection is None or len(pending) >= SENT_AHEAD_MAX):
+                    results.append(self._receive(*pending.popleft(), deadline))
+                    deadline = self.new_deadline()
             while pending:
-                results.append(self._receive(*pending.popleft()))
+                results.append(self._receive(*pending.popleft(), self.new_deadline()))
         finally:
             # after an error, replies are still to come on these connections, so nobody may use them
             # again
@@ -143,21 +151,33 @@ class Engine(EngineBase):
     def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command on the shard's server and return its raw reply.
 
-        timeout_s: how long a blocking command may block, on top of the usual reply timeout.
+        timeout_s: how long a blocking command may block, on top of `redis_timeout_s`.
         """
         packed = pack(command)
+        name = str(command[0])
+        deadline = self.new_deadline()
 
-        def execute_once(*, refresh: bool = True) -> Any:
-            with blocking_call_hook.get()() if timeout_s else _wait_for_turn(self._callers[shard]):
-                connection = self._get_connection(shard, refresh=refresh)
-                return self._round_trip(connection, shard, packed, str(command[0]), timeout_s)
+        def execute_once() -> Any:
+            callers = self._callers[shard]
+            with blocking_call_hook.get()() if timeout_s else _wait_for_turn(callers, deadline):
+                connection = self._get_connection(shard, deadline)
+                return self._round_trip(
+                    connection, shard, packed, name, deadline, block_s=timeout_s
+                )
 
         try:
-            return execute_once(refresh=False)
-        except ConnectionLost:
-            return retry_until_connected(
-                execute_once, where=self.address.shown, redis_timeout_s=self.redis_timeout_s
-            )
+            return execute_once()
+        except ConnectionLost as error:
+            return self._repeat(execute_once, error, deadline)
+
+    def _repeat(self, attempt: Callable[[], T], error: ConnectionLost, deadline: Deadline) -> T:
+        """Repeat an attempt that has failed with `error`, if there is time left."""
+        where = self.address.shown
+        if deadline.left_s <= 0:
+            raise_unreachable(error, where, self.redis_timeout_s)
+        return retry_until_connected(
+            attempt, where=where, redis_timeout_s=self.redis_timeout_s, deadline=deadline
+        )
 
     def execute_if_allowed(self, shard: int, *command: Argument) -> Any:
         """Run a command that a managed Redis may have disabled; None if it has."""
@@ -166,48 +186,51 @@ class Engine(EngineBase):
 
     # -- one exchange --------------------------------------------------------------------------
 
-    def _check_rights(self, shard: int, *, refresh: bool = False) -> None:
+    def _check_rights(self, shard: int, deadline: Deadline) -> None:
         if shard not in self.rights_checked:
             call = acl.check_rights(self.namespace, shard)
-            call.read(self._run_by_sha_or_source(call, self.encoder.pack(call), refresh=refresh))
+            call.read(self._run_by_sha_or_source(call, self.encoder.pack(call), deadline))
             self.rights_checked.add(shard)
 
-    def _run_script(self, call: Call[Any], packed: bytes, *, refresh: bool = False) -> Any:
-        self._check_rights(call.shard, refresh=refresh)
+    def _run_script(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
+        self._check_rights(call.shard, deadline)
         try:
-            return self._run_by_sha_or_source(call, packed, refresh=refresh)
+            return self._run_by_sha_or_source(call, packed, deadline)
         except SchemaMismatch:
-            self._confirm_layout(call.shard)
-            return self._run_by_sha_or_source(call, self.encoder.pack(call))
+            self._confirm_layout(call.shard, deadline)
+            return self._run_by_sha_or_source(call, self.encoder.pack(call), deadline)
 
-    def _run_by_sha_or_source(
-        self, call: Call[Any], packed: bytes, *, refresh: bool = False
-    ) -> Any:
-        with _wait_for_turn(self._callers[call.shard]):
+    def _run_by_sha_or_source(self, call: Call[Any], packed: bytes, deadline: Deadline) -> Any:
+        with _wait_for_turn(self._callers[call.shard], deadline):
             try:
-                connection = self._get_connection(call.shard, refresh=refresh)
-                return self._run_once(connection, call, packed)
+                connection = self._get_connection(call.shard, deadline)
+                return self._run_once(connection, call, packed, deadline)
             except NoScriptError:
-                connection = self._get_connection(call.shard)
-                return self._run_once(connection, call, self.encoder.pack_eval(call))
+                connection = self._get_connection(call.shard, deadline)
+                return self._run_once(connection, call, self.encoder.pack_eval(call), deadline)
 
-    def _confirm_layout(self, shard: int) -> None:
+    def _confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raise SchemaMismatch unless the namespace still has our shards."""
         with self._confirming_layout():
-            self.run(schema.hello(self.address, known=self.shards))
+            self.run(schema.hello(self.address, known=self.shards), deadline)
         if shard:
-            self.run(schema.copy_layout(shard, self.shards))
+            self.run(schema.copy_layout(shard, self.shards), deadline)
 
-    def _run_once(self, connection: ServerConnection, call: Call[Any], packed: bytes) -> Any:
+    def _run_once(
+        self, connection: ServerConnection, call: Call[Any], packed: bytes, deadline: Deadline
+    ) -> Any:
         if not call.replicas:
-            return self._round_trip(connection, call.shard, packed, call.script)
-        reply = self._round_trip(connection, call.shard, packed, call.script, keep=True)
+            return self._round_trip(connection, call.shard, packed, call.script, deadline)
+        reply = self._round_trip(connection, call.shard, packed, call.script, deadline, keep=True)
         write, wait = replication.wait(self.namespace, call)
         try:
-            self._round_trip(connection, call.shard, write, "SET", keep=True)
+            self._round_trip(connection, call.shard, write, "SET", deadline, keep=True)
         except RedisFull:
             return reply, 0
-        return reply, self._round_trip(connection, call.shard, wait, "WAIT", replication.WAIT_S)
+        confirmed = self._round_trip(
+            connection, call.shard, wait, "WAIT", deadline, block_s=replication.WAIT_S
+        )
+        return reply, confirmed
 
     def _check_replicas(self, shard: int) -> None:
         replication.refuse_fake(self.address)
@@ -219,8 +242,9 @@ class Engine(EngineBase):
         shard: int,
         packed: bytes,
         what: str,
-        block_s: float = 0.0,
+        deadline: Deadline,
         *,
+        block_s: float = 0.0,
         keep: bool = False,
     ) -> Any:
         """Send a request, unless it is empty because it was sent ahead, and receive its reply.
@@ -228,16 +252,20 @@ class Engine(EngineBase):
         keep: the caller keeps the connection, unless this raises.
         """
         try:
+            connection.set_timeout(block_s + deadline.limit_attempt(self._reply_timeout_s))
+            if block_s:
+                deadline.postpone(block_s)
             if packed:
                 connection.send(packed)
-            reply = connection.receive(block_s + REPLY_TIMEOUT_S if block_s else None)
-            self._check_not_replaced(connection)
+            reply = connection.receive()
+            self._check_not_replaced(connection, deadline)
         except redis.RedisError as error:
             translated = translate(error, what, self.address)
             if isinstance(translated, ConnectionLost | RedisAccessDenied):
                 self.rights_checked.clear()
             if isinstance(translated, ConnectionLost):
                 connection.close()
+                self._forget_server(shard)
             else:
                 self._idle[shard].append(connection)
             raise translated from error
@@ -248,69 +276,69 @@ class Engine(EngineBase):
             self._idle[shard].append(connection)
         return reply
 
-    def _check_not_replaced(self, connection: ServerConnection) -> None:
+    def _check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
         """Raise redis.ConnectionError if the server of a connection was replaced as master."""
         locator = self._locator
         if (
             isinstance(locator, SentinelLocator)
             and isinstance(connection, RedisPyConnection)
-            and locator.replaced(connection.endpoint)
+            and locator.replaced(connection.endpoint, deadline)
         ):
             raise redis.ConnectionError(REPLACED)
 
-    def _send(self, call: Call[Any]) -> ServerConnection | None:
+    def _send(self, call: Call[Any], deadline: Deadline) -> ServerConnection | None:
         """Send a call. Returns None if that failed; then `_receive` makes the whole call."""
         packed = self.encoder.pack(call)
         if call.replicas or call.paged:
             return None
         try:
-            self._check_rights(call.shard)
-            connection = self._get_connection(call.shard)
+            self._check_rights(call.shard, deadline)
+            connection = self._get_connection(call.shard, deadline)
         except ConnectionLost:
             return None
         try:
+            connection.set_timeout(deadline.limit_attempt(self._reply_timeout_s))
             connection.send(packed)
         except redis.RedisError:
             connection.close()
+            self._forget_server(call.shard)
             return None
         return connection
 
-    def _receive(self, call: Call[T], connection: ServerConnection | None) -> T:
+    def _receive(self, call: Call[T], connection: ServerConnection | None, deadline: Deadline) -> T:
         if connection is None:
-            return self.run(call)
+            return self.run(call, deadline)
         try:
-            reply = self._round_trip(connection, call.shard, b"", call.script)
+            reply = self._round_trip(connection, call.shard, b"", call.script, deadline)
         except (ConnectionLost, NoScriptError, SchemaMismatch):
-            return self.run(call)
+            return self.run(call, deadline)
         return read_reply(call, reply)
 
     # -- connections ---------------------------------------------------------------------------
 
-    def _get_connection(self, shard: int, *, refresh: bool = False) -> ServerConnection:
-        idle = self._idle.get(shard)
-        if idle is None:
-            idle = self._idle[shard] = deque()
-        if refresh:
-            while idle:
-                idle.pop().close()
+    def _get_connection(self, shard: int, deadline: Deadline) -> ServerConnection:
         try:
-            return idle.pop()
+            return self._idle[shard].pop()
         except IndexError:
             pass  # connecting here would put this error at the top of every traceback
-        return self._connect(shard, refresh=refresh)
-
-    def _connect(self, shard: int, *, refresh: bool) -> ServerConnection:
         if self._closed:
             raise closed(self.address.shown)
         if self._locator is None:
             return fake.FakeServerConnection(self.address.path)
-        return self.open_connection(shard, refresh=refresh)
+        return self.open_connection(shard, deadline)
 
-    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
-        """The real server of a shard. refresh: look it up again."""
+    def _forget_server(self, shard: int) -> None:
+        """After a lost connection: the idle ones may be broken too, and the server replaced."""
+        self._outdated.add(shard)
+        with suppress(IndexError):  # other threads take from the pool too
+            while True:
+                self._idle[shard].pop().close()
+
+    def locate(self, shard: int, deadline: Deadline = NO_DEADLINE) -> Endpoint:
+        """The real server of a shard."""
         assert self._locator is not None
         try:
-            return self._locator.locate(shard, refresh=refresh)
+            return self._locator.locate(shard, refresh=shard in self._outdated, deadline=deadline)
         except (redis.RedisError, OSError) as error:
             raise translate(error, "connect") from error
 
@@ -319,16 +347,25 @@ class Engine(EngineBase):
         """What finds the servers; None for fake://."""
         return self._locator
 
-    def open_connection(self, shard: int, *, refresh: bool = False) -> RedisPyConnection:
+    def open_connection(self, shard: int, deadline: Deadline = NO_DEADLINE) -> RedisPyConnection:
         """A new connection to a real server, which the caller owns."""
-        endpoint = self.locate(shard, refresh=refresh)
+        try:
+            connection = self._connect(self.locate(shard, deadline), deadline)
+        except ConnectionLost:
+            self._outdated.add(shard)
+            raise
+        self._outdated.discard(shard)
+        return connection
+
+    def _connect(self, endpoint: Endpoint, deadline: Deadline) -> RedisPyConnection:
         options = connection_options(
             endpoint.kind, dict(endpoint.options), name=self._name, reply_timeout_s=REPLY_TIMEOUT_S
         )
+        options = limit_timeouts(options, deadline.limit_attempt(math.inf))
         try:
             return RedisPyConnection(endpoint, options)
         except (redis.RedisError, OSError) as error:
-            raise connect_errors.explain(error, endpoint, self.address) from error
+            raise connect_errors.explain(error, endpoint, self.address, deadline) from error
 
     # -- open and close ------------------------------------------------------------------------
 
@@ -342,7 +379,7 @@ class Engine(EngineBase):
 
     def drop_connections(self) -> None:
         """Drop all connections without closing them, because they belong to the parent process."""
-        self._idle: dict[int, deque[ServerConnection]] = {}
+        self._idle: defaultdict[int, deque[ServerConnection]] = defaultdict(deque)
         self._callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
         self._batches: list[threading.Lock] = []
 
@@ -389,7 +426,7 @@ def open_engine(
 ) -> Engine:
     """Open a namespace. See `coordq.engine.redis_url` for what `url` may be.
 
-    redis_timeout_s: how long a call is repeated after a lost connection; None for ever.
+    redis_timeout_s: how long a call may take, with all its attempts; None for ever.
     objects: `credential_provider` and `ssl_context`, as for `coordq.connect`.
 
     Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer

@@ -109,6 +109,12 @@ def connection_options(
     }
 
 
+def limit_timeouts(options: dict[str, Any], longest_s: float) -> dict[str, Any]:
+    """The `connection_options`, with no timeout above `longest_s`."""
+    names = ("socket_connect_timeout", "socket_timeout")
+    return options | {name: min(options[name], longest_s) for name in names}
+
+
 def read_reply(call: Call[T], reply: Any) -> T:
     """Reads the reply. Raises the errors of the call, or UnrecognizedData if it cannot."""
     try:

@@ -112,7 +112,7 @@ def connect_one_more(server: Server, connections: list[socket.socket]) -> int:
 def test_every_connection_has_keepalive(redis_url: str, namespace: str) -> None:
     """Without keepalive a blocked call would never learn that the host has disappeared."""
     with open_engine(redis_url, namespace=namespace) as engine:
-        link = engine._get_connection(0)
+        link = engine.open_connection(0)
         assert isinstance(link, RedisPyConnection)
         sync = link._connection._sock
         check_keepalive(sync)

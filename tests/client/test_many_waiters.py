@@ -110,15 +110,16 @@ def test_a_call_does_not_wait_without_a_limit_for_its_turn(
     """The calls before it hang. Those for another shard do not wait for them at all."""
     monkeypatch.setattr("coordq.engine.sync_engine.CALLS_MAX", 1)
     server = new_server()
-    with ThreadPoolExecutor() as threads, connect(server.url, redis_timeout=0.1) as client:
+    with ThreadPoolExecutor() as threads, connect(server.url, redis_timeout=60) as client:
         hanging = threads.submit(client.engine.execute, 0, "BLPOP", "gate", 0)
         wait_until(lambda: blocked(server) == 1, what="the first call")
         assert client.engine.execute(1, "PING") == b"PONG"
-        monkeypatch.setattr("coordq.engine.sync_engine.REPLY_TIMEOUT_S", 0.05)
+        client.engine.redis_timeout_s = 0.1
 
         with pytest.raises(errors.RedisUnreachable, match="earlier calls"):
             client.tasks.enqueue("mail")
 
+        client.engine.redis_timeout_s = 60
         server.ask("RPUSH", "gate", "open")
         assert hanging.result(30)
         client.tasks.enqueue("mail")

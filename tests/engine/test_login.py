@@ -143,6 +143,19 @@ def test_an_ssl_context_decides_whom_to_trust(tls_url: str, certificate: tuple[P
         asyncio.run(enqueue(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
 
 
+async def test_the_certificate_must_name_the_host(
+    tls_url: str, certificate: tuple[Path, Path]
+) -> None:
+    """By itself, redis-py 5 accepts any certificate of a trusted authority."""
+    url = f"{tls_url.replace(HOST, 'localhost')}?ssl_ca_certs={certificate[0]}"
+
+    with pytest.raises(errors.RedisAccessDenied, match="Hostname mismatch"):
+        connect(url)
+    with pytest.raises(errors.RedisAccessDenied, match="Hostname mismatch"):
+        await connect_async(url)
+    connect(f"{url}&ssl_check_hostname=false").close()
+
+
 def test_a_url_with_the_wrong_tls_says_the_right_one(server: Server, tls_url: str) -> None:
     """In both directions, and without the password."""
     for url, right in (

@@ -6,6 +6,7 @@ import pytest
 import redis
 from redis import exceptions
 
+from coordq.engine.deadline import NO_DEADLINE
 from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import ConnectionLost, NoScriptError, translate
 from coordq.errors import (
@@ -98,7 +99,7 @@ def test_retries_end_in_unreachable() -> None:
         raise ConnectionLost("refused")
 
     with pytest.raises(RedisUnreachable, match=r"redis://h did not answer within 0\.7 s: refused"):
-        retry_until_connected(attempt, where="redis://h", redis_timeout_s=0.7)
+        retry_until_connected(attempt, deadline=NO_DEADLINE, where="redis://h", redis_timeout_s=0.7)
 
     assert len(tries) > 1
 
@@ -110,7 +111,7 @@ def test_retries_end_in_the_refusal_when_there_is_one() -> None:
         raise ConnectionLost("READONLY", refusal=ReadOnly("takes no writes"))
 
     with pytest.raises(ReadOnly):
-        retry_until_connected(attempt, where="redis://h", redis_timeout_s=0.0)
+        retry_until_connected(attempt, deadline=NO_DEADLINE, where="redis://h", redis_timeout_s=0.0)
 
 
 def test_only_a_lost_connection_is_retried() -> None:
@@ -122,6 +123,6 @@ def test_only_a_lost_connection_is_retried() -> None:
         raise RedisFull("full")
 
     with pytest.raises(RedisFull):
-        retry_until_connected(attempt, where="redis://h", redis_timeout_s=5)
+        retry_until_connected(attempt, deadline=NO_DEADLINE, where="redis://h", redis_timeout_s=5)
 
     assert len(tries) == 1

@@ -29,6 +29,7 @@ from threading import Lock
 from typing import Final, Self
 
 from coordq.base.clock import monotonic
+from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.embedded import data_dir, watchdog
 from coordq.engine.embedded.redis_binary import (
     RedisBinary,
@@ -42,7 +43,7 @@ TIMEOUT_S: Final = 15.0
 
 _FIRST_PAUSE_S: Final = 0.002
 _LONGEST_PAUSE_S: Final = 0.05
-_ANSWER_TIMEOUT_S: Final = 1.0
+_ANSWER_TIMEOUT_S: Final = 0.5
 _ALIVE_BUT_NOT_READY: Final = (b"-LOADING", b"-BUSY")
 _READY: Final = "eady to accept connections"
 
@@ -94,29 +95,34 @@ class ServerHandle:
             old()
 
 
-def attach(path: Path, *, timeout: float = TIMEOUT_S) -> ServerHandle:
+def attach(
+    path: Path, *, timeout: float = TIMEOUT_S, deadline: Deadline = NO_DEADLINE
+) -> ServerHandle:
     """Use the embedded server of `path`. Starts it if necessary.
 
     timeout: how many seconds to wait without a sign of life. A server that is still loading its
     data counts as alive.
+    deadline: that of the call. It shortens the wait for a server that already runs.
 
     Raises RedisUnreachable (embedded-server-failed): there is no usable program, the directory is
     not ours, or the server does not start or does not answer. The message says which, and where the
     log is.
     """
     handle = ServerHandle(data_dir.prepare(path))
-    handle._renew(_join_or_start(handle.path, timeout))  # noqa: SLF001 - same file
+    handle._renew(_join_or_start(handle.path, timeout, deadline))  # noqa: SLF001 - same file
     return handle
 
 
-def ensure(handle: ServerHandle, *, timeout: float = TIMEOUT_S) -> None:
+def ensure(
+    handle: ServerHandle, *, timeout: float = TIMEOUT_S, deadline: Deadline = NO_DEADLINE
+) -> None:
     """Make sure that the server of a handle runs. To be called when a connection was lost.
 
     Any number of processes may do so at once; one of them starts it, at the same socket.
     """
     if handle.closed:
         raise server_failed(f"the connection to {handle.path} was closed", path=handle.path)
-    handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout))  # noqa: SLF001 - same file
+    handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout, deadline))  # noqa: SLF001 - same file
 
 
 # ------------------------------------------------------------------ start and join
@@ -130,12 +136,12 @@ class _RunningServer:
     pid: int
 
 
-def _join_or_start(directory: Path, timeout: float) -> _RunningServer:
+def _join_or_start(directory: Path, timeout: float, deadline: Deadline) -> _RunningServer:
     """Join the clients of a running server, and start it if there is none."""
-    deadline = monotonic() + timeout
+    give_up_at = monotonic() + timeout
     try:
-        while (running := _try_once(directory, timeout)) is None:
-            if monotonic() > deadline:
+        while (running := _try_once(directory, timeout, deadline)) is None:
+            if monotonic() > give_up_at:
                 break
     except OSError as error:
         if is_error(error, "embedded-server-failed"):
@@ -146,7 +152,7 @@ def _join_or_start(directory: Path, timeout: float) -> _RunningServer:
     return running
 
 
-def _try_once(directory: Path, timeout: float) -> _RunningServer | None:
+def _try_once(directory: Path, timeout: float, deadline: Deadline) -> _RunningServer | None:
     """One attempt. Returns None if a running server was stopped before it answered."""
     with ExitStack() as cleanup:
         with _start_lock(directory, timeout):
@@ -155,7 +161,8 @@ def _try_once(directory: Path, timeout: float) -> _RunningServer | None:
             socket_path = data_dir.socket_of(directory)
             is_running = watchdog.is_locked(str(directory / watchdog.SERVER))
             starting = None if is_running else start(directory, socket_path)
-        if _answers(directory, socket_path, timeout):
+        wait_s = round(deadline.limit(timeout), 1) if is_running else timeout
+        if _answers(directory, socket_path, wait_s):
             cleanup.pop_all()
             if starting is not None:
                 data_dir.record_version(directory, starting.binary.version)

@@ -11,6 +11,7 @@ from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S
 from coordq.engine.sync_engine import Engine
+from coordq.errors import RedisUnreachable
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.publish import Reply, read_reply, reply_address
 from coordq.fleet.bus.channel import shard_of_channel
@@ -28,12 +29,12 @@ class ReplyStream:
         self.key = bus_keys.replies(keys.root(engine.namespace, self.shard), name)
         self._after = "0"
         self._received: deque[Reply] = deque()
-        self.was_read = False
+        self.must_delete = False
 
     def next(self, limit_s: float) -> Reply | None:
         """Waits for the next reply; None when none comes in time."""
         deadline = monotonic() + limit_s
-        self.was_read = True
+        self.must_delete = True
         while not self._received:
             block_s = min(BLOCK_S, deadline - monotonic())
             if block_s <= 0:
@@ -60,8 +61,11 @@ class ReplyWaiter:
         stream = ReplyStream(self._engine)
         try:
             yield stream
+        except RedisUnreachable:
+            stream.must_delete = False  # that would wait for Redis again, and the stream expires
+            raise
         finally:
-            if stream.was_read:
+            if stream.must_delete:
                 self._engine.execute(stream.shard, "UNLINK", stream.key)
 
     def close(self) -> None:

@@ -64,7 +64,7 @@ class Spawner:
         engine = await open_async_engine(
             shared.url, namespace=shared.namespace, name=f"coordq:fleet.{shared.fleet}"
         )
-        engine.redis_timeout_s = REDIS_TIMEOUT_S
+        engine.limit_only_retries(REDIS_TIMEOUT_S)
         async with engine:
             return await self._run(engine)
 

@@ -69,7 +69,7 @@ class Supervisor:
                 settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
             )
         )
-        engine.redis_timeout_s = REDIS_TIMEOUT_S
+        engine.limit_only_retries(REDIS_TIMEOUT_S)
         async with engine, self._gossip.running(engine):
             return await self._run(engine, health)
 

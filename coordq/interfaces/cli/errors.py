@@ -44,7 +44,9 @@ def report(error: Exception, *, as_json: bool) -> int:
 
 
 def _report_usage(error: click.UsageError, *, as_json: bool) -> int:
-    if isinstance(error, click.exceptions.NoArgsIsHelpError) and not as_json:
+    # click 8.1 has no such error, and prints the help itself
+    is_help = isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ()))
+    if is_help and not as_json:
         print_text(*error.format_message().split("\n"), err=True)
         return error.exit_code
     hint = "" if error.ctx is None else f" Try: {error.ctx.command_path} -h"

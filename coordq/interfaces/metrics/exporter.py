@@ -36,6 +36,7 @@ class MetricsExporter:
     ) -> None:
         # An engine of its own, which does not wait for Redis to come back.
         self._engine = AsyncEngine(engine.address, redis_timeout_s=0, name="coordq:metrics")
+        self._engine.limit_only_retries(0)
         self._engine.shards = engine.shards
         self._role = role
         self._status = status

@@ -143,7 +143,7 @@ class Worker:
         )
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
-        self._engine.redis_timeout_s = REDIS_TIMEOUT_S
+        self._engine.limit_only_retries(REDIS_TIMEOUT_S)
         self._watch_signals()
         if settings.reload:
             self._files = await asyncio.to_thread(reload.snapshot, settings.targets)

@@ -376,9 +376,9 @@ def main(argv: list[str]) -> int:
         engine = open_engine(
             settings.url,
             namespace=settings.namespace,
-            redis_timeout_s=REDIS_TIMEOUT_S,
             name=f"coordq:{start.name}",
         )
+        engine.limit_only_retries(REDIS_TIMEOUT_S)
         child = RQChildMain(start, engine)
     except CoordqError as error:
         ipc.send(start.socket, {"event": "broken", "code": error.code, "message": error.message})

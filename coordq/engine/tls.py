@@ -1,0 +1,77 @@
+"""Makes the SSL context of a connection from the `ssl_` parameters of its URL.
+
+The parameters have redis-py's names, but its versions treat them differently: version 5 does not
+check the host name, and its async connections lack several. So coordq makes the context itself.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+_VERIFY_MODES: Final = {
+    "none": ssl.CERT_NONE,
+    "optional": ssl.CERT_OPTIONAL,
+    "required": ssl.CERT_REQUIRED,
+}
+
+
+def without_tls_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of a connection that are left for redis-py."""
+    return {name: value for name, value in options.items() if not name.startswith("ssl_")}
+
+
+def make_context(options: Mapping[str, Any]) -> ssl.SSLContext:
+    """The application's own context, or a new one with the certificates that are on disk now.
+
+    Raises OSError, which names the option that cannot be used.
+    """
+    given: ssl.SSLContext | None = options.get("ssl_context")
+    if given is not None:
+        return given
+    context = ssl.create_default_context()
+    configure(context, options)
+    return context
+
+
+def configure(context: ssl.SSLContext, options: Mapping[str, Any]) -> None:
+    """Applies the `ssl_` options to a context. Raises OSError."""
+    verify_mode = _VERIFY_MODES[options.get("ssl_cert_reqs", "required")]
+    verifies = verify_mode != ssl.CERT_NONE
+    context.check_hostname = verifies and bool(options.get("ssl_check_hostname", True))
+    context.verify_mode = verify_mode
+    for name in options:
+        try:
+            _apply(context, name, options)
+        except (OSError, ValueError) as error:
+            raise OSError(f"{name} cannot be used: {error}") from error
+
+
+def _apply(context: ssl.SSLContext, name: str, options: Mapping[str, Any]) -> None:  # noqa: C901
+    value = options[name]
+    match name:
+        case "ssl_ca_certs":
+            context.load_verify_locations(cafile=value)
+        case "ssl_ca_data":
+            context.load_verify_locations(cadata=value)
+        case "ssl_ca_path":
+            Path(value).stat()  # OpenSSL accepts a folder that does not exist
+            context.load_verify_locations(capath=value)
+        case "ssl_certfile" | "ssl_keyfile":
+            context.load_cert_chain(
+                options.get("ssl_certfile", ""),
+                options.get("ssl_keyfile"),
+                password=options.get("ssl_password", ""),  # with None, OpenSSL would prompt for it
+            )
+        case "ssl_ciphers":
+            context.set_ciphers(value)
+        case "ssl_min_version":
+            context.minimum_version = ssl.TLSVersion(int(value))
+        case "ssl_include_verify_flags":
+            for flag in value:
+                context.verify_flags |= flag
+        case "ssl_exclude_verify_flags":
+            for flag in value:
+                context.verify_flags &= ~flag
