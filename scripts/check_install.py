@@ -5,7 +5,8 @@ Needs a package index and the Hugging Face hub.
 It builds the wheel and installs it with pip into empty environments. There, with no server on PATH,
 it runs the README's first example on each given Python, and uses each extra on its own. For the
 other promised pairs of Python and platform it checks that a wheel of the server exists.
-With --short it runs only the README's example.
+It also runs the tests of the README's examples without extras, and those and the conformance tests
+on the lowest versions that pyproject.toml allows. --short leaves out the extras and the platforms.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -37,6 +39,10 @@ PLATFORMS: Final = {
 }
 DEVELOPMENT_EXTRAS: Final = {"test", "lint", "docs", "dev"}
 """`.ci/run` itself installs and uses these."""
+TEST_TOOLS: Final = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist")
+README_TESTS: Final = "tests/project/test_readme_examples.py"
+CONNECTION_TESTS: Final = ("tests/engine/test_deadline.py", "tests/engine/test_login.py")
+"""Timeouts and TLS are where the versions of redis-py differ most."""
 HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
 """The environment variables with which this machine reaches the Hugging Face hub."""
 USES: Final = {
@@ -252,6 +258,28 @@ def find_python(version: str) -> str | None:
     return None
 
 
+def usual_constraints() -> Path:
+    """The file with the versions that are installed for development."""
+    return ROOT / (os.environ.get("CONSTRAINTS", "constraints.txt") or os.devnull)
+
+
+def lowest_constraints() -> str:
+    """Pins coordq's own requirements to their lower bounds, and other packages as usual."""
+    requirements = list(PROJECT["dependencies"])
+    for extra, lines in PROJECT["optional-dependencies"].items():
+        if extra not in DEVELOPMENT_EXTRAS:
+            requirements += lines
+    pinned = re.findall(r"(?m)^([\w.-]+)==(.+)$", usual_constraints().read_text())
+    versions: dict[str, str] = {canonicalize_name(name): version for name, version in pinned}
+    for name in ("pydantic-core", "importlib-metadata"):  # old releases need old ones of these
+        versions.pop(name, None)
+    for requirement in map(Requirement, requirements):
+        for bound in requirement.specifier:
+            if bound.operator == ">=":
+                versions[canonicalize_name(requirement.name)] = bound.version
+    return "".join(f"{name}=={version}\n" for name, version in versions.items())
+
+
 class Installer:
     """Builds the wheel in `folder`, and installs it into new environments there."""
 
@@ -264,12 +292,14 @@ class Installer:
         run(sys.executable, "-m", "venv", folder / "pip")
         self._pip = (folder / "pip/bin/python", "-m", "pip", "--disable-pip-version-check")
 
-    def _install(self, python: str, extras: str = "") -> dict[str, Any]:
+    def _install(
+        self, python: str, extras: str = "", *packages: str, constraints: Path | None = None
+    ) -> dict[str, Any]:
         """Make an environment; returns the options of `run` for a user who has nothing else."""
         home = Path(tempfile.mkdtemp(dir=self._folder))
         run(python, "-m", "venv", "--without-pip", home / "venv")
-        constraints = os.environ.get("CONSTRAINTS", "constraints.txt") or os.devnull
-        options = ("--only-binary", ":all:", "--no-compile", "-c", ROOT / constraints)
+        constraints = constraints or usual_constraints()
+        options = ("--only-binary", ":all:", "--no-compile", "-c", str(constraints), *packages)
         run(*self._pip, "--python", home / "venv", "install", *options, f"{self._wheel}{extras}")
         return {"cwd": home, "env": {"HOME": str(home), "PATH": str(home / "venv/bin")}}
 
@@ -283,6 +313,21 @@ class Installer:
         if "Hello, Ada!" not in output:
             raise CheckFailed(output)
         run("python", "-c", CONSENSUS, **user)
+
+    def check_without_extras(self) -> None:
+        """Run all examples of the README on a plain install."""
+        user = self._install(sys.executable, "", *TEST_TOOLS)
+        _run_tests(user["cwd"], README_TESTS)
+
+    def check_lowest_versions(self) -> None:
+        """Run tests on the lowest versions, and on the oldest Python, which has their wheels."""
+        constraints = self._folder / "lowest.txt"
+        constraints.write_text(lowest_constraints())
+        python = find_python(PYTHONS[0]) or sys.executable
+        user = self._install(python, "[test]", constraints=constraints)
+        # These engines use redis-py in the same way as the others.
+        engines = ("-k", "not managed and not embedded and not test_redis_user")
+        _run_tests(user["cwd"], README_TESTS, *CONNECTION_TESTS, "tests/conformance", *engines)
 
     def check_extra(self, extra: str) -> None:
         """Install one extra alone, and use it."""
@@ -304,6 +349,17 @@ class Installer:
             run(*self._pip, "download", *target, *options, f"{server.name}{server.specifier}")
 
 
+def _run_tests(home: Path, *arguments: str) -> None:
+    """Run tests in a copy of the checkout that lacks the package, so that they use the wheel."""
+    copy = home / "checkout"
+    for folder in ("docs", "lua", "scripts", "tests"):
+        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for file in ("README.md", "pyproject.toml"):
+        shutil.copy(ROOT / file, copy)
+    options = ("-q", "--tb=short", "-m", "not long", f"--basetemp={home / 'tmp'}")
+    run(home / "venv/bin/python", "-m", "pytest", *options, *arguments, cwd=copy)
+
+
 def passes(name: str, check: Callable[[], None]) -> bool:
     """Run a check, and print its result."""
     try:
@@ -319,12 +375,15 @@ def main() -> int:
     """Run all checks; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pythons", nargs="*", default=["3.11", "3.13"], help="default: 3.11 3.13")
-    parser.add_argument("--short", action="store_true", help="only the README's example")
+    parser.add_argument("--short", action="store_true", help="no extras and no other platforms")
     given = parser.parse_args()
     extras = sorted(set(PROJECT["optional-dependencies"]) - DEVELOPMENT_EXTRAS)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         installer = Installer(Path(folder))
-        checks = {}
+        checks: dict[str, Callable[[], None]] = {
+            "conformance and the README on the lowest versions": installer.check_lowest_versions,
+            "the README's examples without extras": installer.check_without_extras,
+        }
         for version in given.pythons:
             name = f"the README's example on Python {version}"
             if python := find_python(version):
