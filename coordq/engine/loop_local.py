@@ -7,6 +7,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
+from coordq.base.clock import keep_timers_running
+
 
 class AsyncClosableProtocol(Protocol):
     """Something that may be closed."""
@@ -35,6 +37,7 @@ class LoopLocal(Generic[T]):
         return self._values.get(loop) or self._add(loop)
 
     def _add(self, loop: asyncio.AbstractEventLoop) -> T:
+        keep_timers_running(loop)
         for other in self._values.copy():
             if other.is_closed():
                 self._values.pop(other, None)

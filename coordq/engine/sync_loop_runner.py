@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.clock import monotonic
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import ClientClosed
 
@@ -27,6 +28,9 @@ class _EventLoop(asyncio.SelectorEventLoop):
     Python's thread pools refuse work once the main thread has returned, although other threads may
     use the client for much longer.
     """
+
+    def time(self) -> float:
+        return monotonic()  # which a test cannot freeze
 
     def run_in_executor(
         self, executor: Any, func: Callable[..., R], *args: object

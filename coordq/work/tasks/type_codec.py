@@ -23,6 +23,7 @@ from coordq.base.number_validation import DIGITS_MAX, has_long_number
 from coordq.errors import InvalidInput, invalid_agent, too_large
 from coordq.work.tasks.payload import DEPTH_MAX
 from coordq.work.tasks.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
+from coordq.work.tasks.type_adapter import make_adapter
 
 if typing.TYPE_CHECKING:
     from pydantic_core import CoreSchema
@@ -296,9 +297,7 @@ def _serializer(shape: Any) -> Any:
     It writes a list, because pydantic takes no config for a bare TypedDict, and ignores the one in
     a TypedDict when it writes the fields of that directly.
     """
-    from pydantic import TypeAdapter
-
-    return TypeAdapter(list[shape], config=CONFIG).serializer  # type: ignore[arg-type]
+    return make_adapter(list[shape], config=CONFIG).serializer
 
 
 def _plain_arguments(
@@ -336,7 +335,6 @@ def _typed_arguments(
     ignores_extra: bool,
 ) -> tuple[Any, Any]:
     """A TypedDict with these parameters as keys, and its TypeAdapter."""
-    from pydantic import TypeAdapter
     from typing_extensions import TypedDict
 
     fields = {
@@ -352,7 +350,7 @@ def _typed_arguments(
     try:
         shape = TypedDict(task, fields, **extra_items)  # type: ignore[misc]
         shape.__pydantic_config__ = config  # type: ignore[attr-defined]
-        return shape, TypeAdapter(shape)
+        return shape, make_adapter(shape)
     except Exception as error:
         culprit = next((name for name, hint in parameters.items() if not is_usable(hint)), EXTRA)
         raise invalid_agent(
@@ -364,10 +362,8 @@ def _typed_arguments(
 
 def is_usable(hint: Any) -> bool:
     """Whether pydantic can read values of this type."""
-    from pydantic import TypeAdapter
-
     try:
-        TypeAdapter(hint)
+        make_adapter(hint)
     except Exception:  # noqa: BLE001 - the question is whether, not why
         return False
     return True
@@ -399,11 +395,9 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
     """
     if simple_schema(hint) is not None:
         return ResultCodec(dump_plain, lambda value: value)
-    from pydantic import TypeAdapter
-
     try:
         # Inside a list, because pydantic takes no config for a bare model or dataclass.
-        adapter: TypeAdapter[list[Any]] = TypeAdapter(list[hint], config=CONFIG)  # type: ignore[arg-type]
+        adapter = make_adapter(list[hint], config=CONFIG)
     except Exception as error:
         raise invalid_agent(
             f"task {task!r}: the hint of its result cannot be used: {first_line(error)}", task=task
