@@ -27,7 +27,7 @@ def freeze_at(now):
 freeze_at("import")
 import coordq
 from coordq.base.ids import created_ms
-from coordq.errors import TaskFailed, WaitTimeout
+from coordq.errors import RedisUnreachable, TaskFailed, WaitTimeout
 from coordq.testing import InProcessWorker, run_burst
 
 agent = coordq.Agent("shop")
@@ -71,6 +71,8 @@ with coordq.connect(url) as client:
     hang.enqueue(client)
     with raises(WaitTimeout):
         run_burst(client, agent, timeout=0.05)
+with raises(RedisUnreachable):
+    coordq.connect(f"unix://{folder}/none.sock", redis_timeout=0.05)
 """
 
 
