@@ -75,10 +75,13 @@ local function make_waits()
   -- Whether the present wait of a handler names another task.
   function waits.is_waiting_for(id, other_id)
     local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    -- only in the list of ids: the key of a wait, or the proposal of an approval, may also be an id
-    local first = wait and string.find(wait, '"ids":', 1, true)
-    local found = first and string.find(wait, '"' .. other_id .. '"', first, true)
-    return found and found < (string.find(wait, ']', first, true) or 0)
+    -- Only the list of ids counts, since a key or the name of a signal may also be an id. Such a text cannot imitate
+    -- the list, because its quotes are escaped.
+    local list_start = wait and string.find(wait, '"ids":', 1, true)
+    if not list_start then return false end
+    local list_end = string.find(wait, ']', list_start, true) or 0
+    local position = string.find(wait, '"' .. other_id .. '"', list_start, true)
+    return position ~= nil and position < list_end
   end
 
   -- Returns for how many of `amount` tasks this call adds or removes an edge.

@@ -245,6 +245,19 @@ def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -
         assert client.engine.execute(0, "TTL", name) > 0
 
 
+def test_the_id_of_a_task_does_not_reveal_its_neighbours(client: coordq.Client) -> None:
+    """Ordinary ids of one millisecond differ only in a counter, their last two characters."""
+    owner = calls.owner_of("clerk", "ada", 1)
+    messages = [Message(message_id=str(number)) for number in range(100)]
+    # The ids are made here, without a round trip between them, so many share their millisecond.
+    reservations = [calls.reserve_task(owner, message, "a", {}) for message in messages]
+
+    task_ids = [client.engine.run(reservation) for reservation in reservations]
+
+    without_counter = {task_id[:-2] for task_id in task_ids}
+    assert len(without_counter) == len(messages)
+
+
 async def test_only_the_named_agents_are_served(url: str, client: coordq.Client) -> None:
     """An operator can keep an agent, and its name, from callers."""
     client.agents.register("shell", tasks=["file"])

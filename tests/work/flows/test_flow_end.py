@@ -157,6 +157,28 @@ def test_a_new_wait_gets_the_next_end_of_a_requeued_task(
     flows.end("parent")
 
 
+@pytest.mark.parametrize("field", ["key", "name"])
+@pytest.mark.parametrize("text", ["{id}", '"ids":["{id}"]'])
+def test_an_id_in_the_text_of_a_wait_does_not_wake_its_task(
+    flows: FlowClient, field: str, text: str
+) -> None:
+    """A signal is often named after a task, for which the handler may have waited before."""
+    parent = step("parent")
+    child = step("child")
+    flows.start(parent, child)
+    claims = flows.take()
+    suspend(flows.shard, claims["parent"], wait("tasks", ids=(child.id,)))
+    flows.finish(claims["child"], "failed")
+    flows.shard.requeue(child.id)
+    claims = flows.take()
+    signal = wait("signal", "second", name="go") | {field: text.format(id=child.id)}
+    assert suspend(flows.shard, claims["parent"], signal) == "ok"
+
+    flows.finish(claims["child"])
+
+    assert not flows.take()
+
+
 def test_a_failure_that_a_handler_waited_for_stays_handled(flows: FlowClient) -> None:
     """The handler has succeeded, and does not run again to handle it."""
     parent, child, bad = step("parent"), step("child"), step("bad")
