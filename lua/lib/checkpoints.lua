@@ -34,8 +34,13 @@ end
 -- Clears the results of failed waits: they would end the handler again as soon as it asks.
 -- They stay if the handler has gone on to a later answer, and has ended for another reason.
 local function clear_failed_waits(task)
-  local last_error = outcome_of(task) or '' -- not the whole record: the arguments may have the same words
-  local is_cause = string.find(last_error, '"approval-rejected"', 1, true) or string.find(last_error, '"wait-expired"', 1, true)
+  local last_error = outcome_of(task) or ''
+  -- Only these two fields count, since the arguments or the message may have the same words.
+  local function has_failed_with(code)
+    return string.find(last_error, '"code":"' .. code .. '"', 1, true)
+      or string.find(last_error, '"reason":"' .. code .. '"', 1, true)
+  end
+  local is_cause = has_failed_with('approval-rejected') or has_failed_with('wait-expired')
   if not is_cause and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 'value' then return end
   local flat = redis.call('HGETALL', KEYS[1] .. 'checkpoint:' .. task.id)
   for i = 1, #flat, 2 do

@@ -343,10 +343,10 @@ async def asking_twice(ctx: Context, text: str) -> None:
     with suppress(ApprovalRejected):
         await ctx.wait_approval("first")
     await ctx.wait_approval("second")
-    raise ValueError(f"{len(text)} characters")
+    raise ValueError(text)
 
 
-def test_an_error_code_among_the_arguments_does_not_undo_a_rejection(served: coordq.Client) -> None:
+def test_an_error_code_in_a_users_text_does_not_undo_a_rejection(served: coordq.Client) -> None:
     """A retry asks again only if the task has failed because of the rejection."""
     handle = served.tasks.enqueue("asking_twice", {"text": "approval-rejected"})
     for decide in (served.tasks.reject, served.tasks.approve):
