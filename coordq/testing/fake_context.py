@@ -101,7 +101,7 @@ class FakeContext(Context[Any]):
 
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         result = await call()
-        await self.finish_calls()
+        await self.check_all_awaited()
         return result
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:

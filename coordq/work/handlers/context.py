@@ -304,12 +304,12 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """Make the call of a task that gets this context as a plain function. For FakeContext."""
         return call()
 
-    async def finish_calls(self) -> None:
-        """Raise InvalidInput if the handler has returned and left a call. For the executor."""
+    async def check_all_awaited(self) -> None:
+        """Raise InvalidInput if the handler has not awaited a call. For the executor."""
         if self._await_check is not None and not self._cancelled and self.stop_reason is None:
             await self._await_check.finish()
         for task in self._tasks:
-            await task.finish_calls()
+            await task.check_all_awaited()
 
     def stop(self) -> None:
         """Tell the handler to stop. For the executor."""

@@ -167,7 +167,7 @@ class TaskBatcher:
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
         try:
             results = await self._results(run, items)
-            run.end()
+            run.stop_remaining_threads()
             await self._threads.wait(run)
         except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
             if not run.is_current:

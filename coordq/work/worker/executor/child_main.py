@@ -90,9 +90,9 @@ FINALLY_S: Final = 2.0
 LAST_COMMIT_S: Final = 0.5
 """How long a child that stops waits for Redis to store the outcomes of its last runs."""
 END_HOOKS_S: Final = 15.0
-"""How long runs may then take to close their dependencies and to call their hooks."""
+"""How long runs whose threads never stop may take to close dependencies and to call hooks."""
 INTERRUPTED_EXIT_S: Final = 30.0
-"""So long after it has interrupted threads a child exits, even if that has left a lock held."""
+"""How long a child may live after interrupting threads, which can leave it in a deadlock."""
 POLL_S: Final = 0.05
 MEMORY_CHECK_TICKS: Final = 4
 """Ticks between two checks of the memory."""
@@ -447,9 +447,11 @@ class ChildMain:
             self._stuck_since = None
             return
         self._retire("a handler is stuck")
-        self._stuck_since = self._stuck_since or clock.monotonic()
+        if self._stuck_since is None:
+            self._stuck_since = clock.monotonic()
         is_overdue = clock.monotonic() - self._stuck_since >= self._settings.drain_timeout_s
-        if is_overdue or self._running_keys() <= self._executor.threads.blocked_keys():
+        all_are_blocked = self._running_keys() <= self._executor.threads.blocked_keys()
+        if is_overdue or all_are_blocked:
             self._stopping.set()
 
     def _report_slots(self, stuck: set[str]) -> None:

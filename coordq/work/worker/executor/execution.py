@@ -76,6 +76,11 @@ class Execution:
         self._timer: asyncio.TimerHandle | None = None
         self._cancellations = 0
         self._grace_s = grace_s
+        self._queued_at: float | None = None
+        """Since when it waits for a free thread, in monotonic seconds."""
+        self._queued_s = 0.0
+        """How long its earlier waits for a thread took."""
+        self._total_deadline = math.inf
 
     @property
     def is_current(self) -> bool:
@@ -112,12 +117,8 @@ class Execution:
 
     def set_timeout(self, timeout_ms: int) -> None:
         """Stop the run after `timeout_ms`, with the reason "timeout"."""
-        self._queued_at: float | None = None
-        """Since when it waits for a free thread, in monotonic seconds."""
-        self._queued_s = 0.0
-        """How long its earlier waits for a thread took."""
-        left_ms = self.claim.total_left_ms if self.claim.spec.total_timeout_ms else None
-        self._total_deadline = math.inf if left_ms is None else clock.monotonic() + left_ms / 1000
+        if self.claim.spec.total_timeout_ms and self.claim.total_left_ms is not None:
+            self._total_deadline = clock.monotonic() + self.claim.total_left_ms / 1000
         self._timer = self.task.get_loop().call_later(timeout_ms / 1000, self._on_timeout, 0.0)
 
     def pause_timeout(self) -> None:
@@ -149,8 +150,8 @@ class Execution:
         """Note that the handler has ended. If it was not stopped before, it cannot be now."""
         self.ended = self.reason is None
 
-    def end(self) -> None:
-        """Note that the outcome is decided, and tell threads that the handler has left to stop."""
+    def stop_remaining_threads(self) -> None:
+        """Make the outcome final, and ask the threads that outlive the handler to stop."""
         self.ended = True
         if self.ctx is not None:
             self.ctx.stop()

@@ -272,7 +272,7 @@ class Executor:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
             if self.threads.calls.get(claim.key):
-                run.end()
+                run.stop_remaining_threads()
                 await self.threads.wait(run)
         finally:
             del self._running[claim.key]
@@ -335,7 +335,7 @@ class Executor:
             if mode.wants_context:
                 ctx = self._context(run)
                 value = await handler.fn(ctx, **arguments)
-                await ctx.finish_calls()
+                await ctx.check_all_awaited()
             else:
                 value = await handler.fn(**arguments)
         except Exception:

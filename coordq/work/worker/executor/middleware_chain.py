@@ -112,7 +112,7 @@ class MiddlewareChain:
     async def _call_handler(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
         try:
             value = await self._call(run.handler, ctx, arguments)
-            await ctx.finish_calls()
+            await ctx.check_all_awaited()
         except asyncio.CancelledError:
             # Dependencies and middleware must stay open while a thread uses them.
             await self._threads.wait(run)

@@ -466,7 +466,7 @@ class TaskConsumer:
     def _start_claimed(self, claimed: ClaimResult) -> int:
         """Start the claimed tasks; returns how many there are."""
         runner = self._context.runner
-        # Several calls can be on their way, each for all tasks that the child may still start.
+        # Claims that were sent at the same time can together exceed `max_tasks`.
         allowed = self._context.limits.remaining(len(claimed.claims), started=runner.started)
         if not self._open:
             allowed = 0
