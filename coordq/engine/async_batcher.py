@@ -95,15 +95,18 @@ class AsyncBatcher(Generic[T, R]):
             return await self._send(batch)
         loop = asyncio.get_running_loop()
         in_time = []
-        left_s = 0.0
+        longest_s = 0.0
         for item, future, added_at in batch:
             left_s = added_at + timeout_s - monotonic()
             if left_s > 0:
                 in_time.append((item, future, added_at))
+                longest_s = max(longest_s, left_s)
                 loop.call_later(left_s, _fail, future, outage)
             else:
                 _fail(future, outage)
-        return await self._send(in_time, Deadline(left_s)) if in_time else outage
+        if not in_time:
+            return outage
+        return await self._send(in_time, Deadline(longest_s))
 
     async def close(self) -> None:
         """Waits until everything is sent."""

@@ -58,6 +58,11 @@ THREAD_GRACE_S = 0.3
 and knows better what went wrong, but it may be stuck, or not have started."""
 
 
+def _thread_timeout(deadline: Deadline) -> AnswerTimeout:
+    """The timeout for a step of a call that runs in a thread."""
+    return AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline)
+
+
 class AsyncServerConnection(Protocol):
     """One connection: it sends encoded requests, and receives replies in order.
 
@@ -265,7 +270,7 @@ class AsyncEngine(EngineBase):
                 began = clock.monotonic()
                 self._locator = await asyncio.to_thread(make_locator, self.address, deadline)
                 deadline.postpone(clock.monotonic() - began)  # it may have started a server
-            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+            async with _thread_timeout(deadline):
                 endpoint = await self._locate(self._locator, shard, deadline)
                 options = await self._options(endpoint)
         except connection_errors() as error:
@@ -291,7 +296,7 @@ class AsyncEngine(EngineBase):
 
     async def _explain(self, error: Exception, endpoint: Endpoint, deadline: Deadline) -> Exception:
         try:
-            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+            async with _thread_timeout(deadline):
                 return await asyncio.to_thread(
                     connect_errors.explain, error, endpoint, self.address, deadline
                 )
@@ -319,7 +324,7 @@ class AsyncEngine(EngineBase):
         ):
             return
         if locator.must_ask:
-            async with AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline):
+            async with _thread_timeout(deadline):
                 replaced = await asyncio.to_thread(locator.replaced, connection.endpoint, deadline)
         else:
             replaced = locator.replaced(connection.endpoint, deadline)
@@ -367,7 +372,7 @@ class DedicatedConnection:
     ) -> None:
         self._engine = engine
         self._deadline = NO_DEADLINE
-        """That of the present call."""
+        """The deadline of the current call."""
         self.shard = shard
         self.connection = connection
 

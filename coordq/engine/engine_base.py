@@ -13,7 +13,7 @@ from coordq.errors import SchemaMismatch
 
 
 class EngineBase:
-    """The address of a namespace, its layout, and the shards whose rights were checked."""
+    """What both engines know: a namespace's address and layout, and how long calls may take."""
 
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         self.address = address
