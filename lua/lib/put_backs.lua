@@ -3,7 +3,7 @@ lib/put_backs: counts how often in a row a task was claimed and put back without
 
 No limit ends such a loop, because each round may be right: a deploy, a snooze, an outage of the blob store. But
 `coordq why` has to show it. HASH put-backs:<id> has the fields count and reason, and exists while the task has the flag q.
-The row ends when a run uses an attempt or is suspended, and when the task ends.
+The count is reset when a run uses an attempt or is suspended, and when the task ends.
 ]]
 -- Call it before the record is written. reason: completes "It was put back, because ...".
 local function count_put_back(task, reason)

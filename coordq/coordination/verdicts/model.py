@@ -219,7 +219,7 @@ class VerdictRequest:
         task, quorum = read_header(headers)
         if args is None:
             return cls(task, None, quorum)
-        # In what judges sign, the first name holds the header. For the second, `verdicts.get`
+        # Judges get the header as an argument named HEADER. With one named FROM, `verdicts.get`
         # would assume that the arguments came from other steps, and would not compare them.
         for name in (ambiguous_values.HEADER, FROM):
             if name in args:

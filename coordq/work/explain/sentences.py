@@ -56,7 +56,7 @@ def _explain_put_backs(details: TaskDetails) -> str:
         return f" It was claimed and put back once without using an attempt, because {reason}."
     return (
         f" It was claimed and put back {details.put_backs} times in a row without using an "
-        f"attempt, last because {reason}."
+        f"attempt, most recently because {reason}."
     )
 
 

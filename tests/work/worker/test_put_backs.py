@@ -26,8 +26,8 @@ def test_why_counts_the_snoozes_of_a_task(client: Client) -> None:
         wait_until(lambda: not delays and handle.get().state == "scheduled")
 
     assert client.tasks.why(handle.id).endswith(
-        "It was claimed and put back 3 times in a row without using an attempt, last because its "
-        "handler raised Snooze."
+        "It was claimed and put back 3 times in a row without using an attempt, most recently "
+        "because its handler raised Snooze."
     )
 
 

@@ -54,8 +54,9 @@ SERVER_S: Final = 30.0
 REPLICAS_S: Final = 1.0
 """How often it counts the replicas."""
 SLOW_COUNT_S: Final = 0.2
+"""A count that takes longer than this delays the round, so it is repeated less often."""
 SLOW_REPLICAS_S: Final = 4.0
-"""How often it does so if a count takes longer than SLOW_COUNT_S, since that delays the round."""
+"""How often it counts the replicas while that is slow."""
 GAP_MS: Final = 1000
 AGAIN_S: Final = 0.01
 RETRY_S: Final = 0.2
