@@ -81,6 +81,19 @@ class _WatchedCall(Coroutine[Any, Any, Any]):
     __iter__ = __await__
     __next__ = send
 
+    def __bool__(self) -> bool:
+        """Keeps `if paid:` from taking the call for a positive answer."""
+        self._refuse_if_unstarted()
+        return True
+
+    def __getitem__(self, key: object) -> Any:
+        self._refuse_if_unstarted()
+        raise TypeError("'coroutine' object is not subscriptable")
+
+    def _refuse_if_unstarted(self) -> None:
+        if self._token in self._check.unstarted:
+            raise not_awaited(self._check.unstarted[self._token])
+
     def __del__(self) -> None:
         if not self._check.dropped:
             self._check.dropped = self._check.unstarted.get(self._token, "")

@@ -122,3 +122,26 @@ def test_a_call_may_be_awaited_later_or_by_asyncio(client: Client) -> None:
     with InProcessWorker(client, agent):
         assert awaits_in_every_way.enqueue(client).result(60) == list("abcdef")
     assert asyncio.run(awaits_in_every_way(FakeContext())) == list("abcdef")
+
+
+USES: dict[str, Callable[[Any], Any]] = {
+    "condition": bool,
+    "item": lambda answer: answer["amount"],
+}
+
+
+@agent.task
+async def uses_the_answer(ctx: Context, method: str, use: str) -> None:
+    answer = CALLS[method](ctx)
+    if USES[use](answer):
+        await ctx.step("ship", shipped.append, method)
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_call_cannot_stand_in_for_its_result(client: Client, use: str) -> None:
+    """A plain coroutine is true, so `if paid:` would ship an order that nobody has paid."""
+    with InProcessWorker(client, agent):
+        for method in CALLS:
+            with pytest.raises(TaskFailed, match=f"await ctx.{method}"):
+                uses_the_answer.enqueue(client, method, use).result(60)
+            assert shipped == []
