@@ -9,13 +9,23 @@ from contextlib import contextmanager
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import CommandEncoder
-from coordq.errors import SchemaMismatch
+from coordq.errors import InvalidOption, SchemaMismatch
+
+
+def _check_redis_timeout(seconds: object) -> None:
+    is_duration = isinstance(seconds, int | float) and seconds >= 0
+    if seconds is not None and not is_duration:
+        raise InvalidOption(
+            f"redis_timeout is {seconds!r}. Give a number of seconds that is not negative, "
+            "or None for no limit."
+        )
 
 
 class EngineBase:
     """What both engines know: a namespace's address and layout, and how long calls may take."""
 
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
+        _check_redis_timeout(redis_timeout_s)
         self.address = address
         self.namespace = address.namespace
         self.redis_timeout_s = redis_timeout_s

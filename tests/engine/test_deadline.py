@@ -11,7 +11,7 @@ import pytest
 
 import coordq
 from coordq.engine.deadline import Deadline
-from coordq.errors import RedisUnreachable
+from coordq.errors import InvalidOption, RedisUnreachable
 from tests.clusters import Cluster
 from tests.replicas import SentinelGroup
 from tests.servers import Server
@@ -100,3 +100,10 @@ def test_a_call_leaves_a_silent_primary_within_its_deadline() -> None:
             assert client.tasks.enqueue("mail").get().state == "ready"
         finally:
             group.master.resume()
+
+
+@pytest.mark.parametrize("seconds", ["2", -1, float("nan")])
+def test_a_redis_timeout_that_is_no_duration_is_refused(redis_url: str, seconds: float) -> None:
+    """A setting that comes from the environment is easily left as a string."""
+    with pytest.raises(InvalidOption, match="redis_timeout"):
+        coordq.connect(redis_url, redis_timeout=seconds)
