@@ -155,6 +155,13 @@ with coordq.connect() as client:
     coordq.testing.run_burst(client, agent)
     assert client.tasks.steps(handle.id)[0].cost > 0
 """,
+    "routing": """
+import coordq
+with coordq.connect() as client:
+    routes = {"billing": ["a refund of my payment"], "travel": ["a flight to Rome"]}
+    client.routing.configure(routes=routes)
+    assert client.routing.route("a refund of my last payment").route == "billing"
+""",
     "rq": """
 import coordq, redis, rq, subprocess, sys
 with coordq.connect("embedded://data"):
@@ -273,10 +280,21 @@ def lowest_constraints() -> str:
     versions: dict[str, str] = {canonicalize_name(name): version for name, version in pinned}
     for name in ("pydantic-core", "importlib-metadata"):  # old releases need old ones of these
         versions.pop(name, None)
-    for requirement in map(Requirement, requirements):
-        for bound in requirement.specifier:
-            if bound.operator == ">=":
-                versions[canonicalize_name(requirement.name)] = bound.version
+    return as_constraints(versions | lower_bounds(requirements))
+
+
+def lower_bounds(requirements: list[str]) -> dict[str, str]:
+    """The lowest allowed version of each package that has one."""
+    return {
+        canonicalize_name(requirement.name): bound.version
+        for requirement in map(Requirement, requirements)
+        for bound in requirement.specifier
+        if bound.operator == ">="
+    }
+
+
+def as_constraints(versions: dict[str, str]) -> str:
+    """The text of a constraints file that pins these versions."""
     return "".join(f"{name}=={version}\n" for name, version in versions.items())
 
 
@@ -329,13 +347,20 @@ class Installer:
         engines = ("-k", "not managed and not embedded and not test_redis_user")
         _run_tests(user["cwd"], README_TESTS, *CONNECTION_TESTS, "tests/conformance", *engines)
 
-    def check_extra(self, extra: str) -> None:
+    def check_extra(self, extra: str, constraints: Path | None = None) -> None:
         """Install one extra alone, and use it."""
         if extra not in USES:
             raise CheckFailed("USES has no program for it")
-        user = self._install(sys.executable, f"[{extra}]")
+        user = self._install(sys.executable, f"[{extra}]", constraints=constraints)
         user["env"] |= {name: value for name, value in os.environ.items() if HUB.fullmatch(name)}
         run("python", "-c", USES[extra], **user)
+
+    def check_lowest_versions_of_extra(self, extra: str) -> None:
+        """Use one extra with the lowest allowed versions of the packages that it adds."""
+        versions = lower_bounds(PROJECT["optional-dependencies"][extra])
+        constraints = self._folder / f"lowest-{extra}.txt"
+        constraints.write_text(as_constraints(versions))
+        self.check_extra(extra, constraints)
 
     def check_server_wheel(self, platform: str) -> None:
         """On each promised Python, coordq asks for the server, and it has a wheel."""
@@ -392,6 +417,8 @@ def main() -> int:
                 print(f"skipped  {name}: that Python is not installed")
         for extra in () if given.short else extras:
             checks[f"coordq[{extra}] alone"] = partial(installer.check_extra, extra)
+            name = f"coordq[{extra}] on its lowest versions"
+            checks[name] = partial(installer.check_lowest_versions_of_extra, extra)
         for platform in () if given.short else PLATFORMS:
             name = f"a wheel of the server for {platform}, Python {PYTHONS[0]} to {PYTHONS[-1]}"
             checks[name] = partial(installer.check_server_wheel, platform)

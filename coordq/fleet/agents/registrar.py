@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -17,9 +16,8 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.agents.calls import clear_hosted_agents, set_hosted_agents
 from coordq.fleet.agents.model import AgentProfile, make_profile
-from coordq.work.process.redis_outages import last_call
+from coordq.work.process.redis_outages import RefusalBackoff, last_call
 
-RETRY_S: Final = 0.5
 CHECK_S: Final = 1.0
 """How often it checks whether the worker has rejoined the fleet."""
 
@@ -44,27 +42,26 @@ class AgentRegistrar:
 
     async def run(self) -> None:
         """Register the agents whenever they or the incarnation have changed, for ever."""
+        backoff = RefusalBackoff(_log)
         while True:
             await wait_for_event(self._changed, CHECK_S)
             self._changed.clear()
             while (current := (self._incarnation(), self._agents)) != self._registered:
-                if await self._register(current[1]):
-                    self._registered = current
+                try:
+                    await self._register(self._agents)
+                except CoordqError as error:
+                    await backoff.pause("registering the agents", error)
                 else:
-                    await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+                    self._registered = current
+                    backoff.logged = False
 
-    async def _register(self, agents: dict[str, AgentProfile]) -> bool:
-        """Whether Redis has answered. A refusal is logged once, and not tried again."""
+    async def _register(self, agents: dict[str, AgentProfile]) -> None:
+        """Store the agents. A full registry is logged, and not tried again."""
         if not agents:
-            return True
-        try:
-            changed = await self._engine.run(set_hosted_agents(self._worker, agents))
-        except CoordqError as error:
-            _log.warning("the agents could not be registered: %s", error)
-            return False
+            return
+        changed = await self._engine.run(set_hosted_agents(self._worker, agents))
         if changed < 0:
             _log.error("the registry of agents is full: coordq agent unregister NAME --forget")
-        return True
 
     async def unregister(self) -> None:
         """Remove the worker from all agents, because it ends. Waits for a moment only."""

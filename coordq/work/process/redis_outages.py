@@ -57,7 +57,10 @@ class RefusalBackoff:
     async def pause(self, action: str, error: CoordqError) -> None:
         """Log that an action was refused, unless that is known, and wait a little."""
         if not self.logged:
-            self._log.error("%s is refused: %s", action, error)
+            if isinstance(error, RedisUnreachable):
+                self._log.warning("%s waits for Redis: %s", action, error)
+            else:
+                self._log.error("%s is refused: %s", action, error)
         self.logged = True
         await asyncio.sleep(REFUSAL_PAUSE_S * random.uniform(0.5, 1.0))
 

@@ -84,7 +84,7 @@ def test_all_keys_are_read() -> None:
     assert (mail.limits.max_rss, mail.limits.drain_timeout) == (512.5, 60)
     assert (mail.stall.policy, mail.restart.initial_delay) == ("kill", 0.1)
     assert (mail.autoscale.scale_up_age, mail.autoscale.utilisation) == (2, 0.5)
-    assert (rest.queues, rest.min_workers) == ((("default", 1),), 0)
+    assert (rest.queues, rest.min_workers) == ((("default", None),), 0)
 
 
 def test_a_range_without_min_begins_at_one() -> None:

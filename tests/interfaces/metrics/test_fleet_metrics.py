@@ -208,7 +208,7 @@ def test_changes_of_another_version_are_left_out() -> None:
     ("program", "extra"),
     [
         ("from coordq.interfaces.cli import main; sys.argv[1:] = ['metrics']; main()", "metrics"),
-        ("from coordq import MetricsCollector", "metrics"),
+        ("from coordq import MetricsCollector; MetricsCollector()", "metrics"),
         ("import coordq.integrations.opentelemetry", "otel"),
     ],
 )
