@@ -270,14 +270,14 @@ class AsyncEngine(EngineBase):
                 began = clock.monotonic()
                 self._locator = await asyncio.to_thread(make_locator, self.address, deadline)
                 deadline.postpone(clock.monotonic() - began)  # it may have started a server
-            async with _thread_timeout(deadline):
+            with _thread_timeout(deadline):
                 endpoint = await self._locate(self._locator, shard, deadline)
                 options = await self._options(endpoint)
         except connection_errors() as error:
             raise translate(error, "connect", self.address) from error
         kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
-            async with AnswerTimeout(deadline.limit_attempt(REPLY_TIMEOUT_S), deadline):
+            with AnswerTimeout(deadline.limit_attempt(REPLY_TIMEOUT_S), deadline):
                 return await kind(endpoint, options).open()
         except connection_errors() as error:
             raise await self._explain(error, endpoint, deadline) from error
@@ -296,7 +296,7 @@ class AsyncEngine(EngineBase):
 
     async def _explain(self, error: Exception, endpoint: Endpoint, deadline: Deadline) -> Exception:
         try:
-            async with _thread_timeout(deadline):
+            with _thread_timeout(deadline):
                 return await asyncio.to_thread(
                     connect_errors.explain, error, endpoint, self.address, deadline
                 )
@@ -324,7 +324,7 @@ class AsyncEngine(EngineBase):
         ):
             return
         if locator.must_ask:
-            async with _thread_timeout(deadline):
+            with _thread_timeout(deadline):
                 replaced = await asyncio.to_thread(locator.replaced, connection.endpoint, deadline)
         else:
             replaced = locator.replaced(connection.endpoint, deadline)
@@ -425,7 +425,7 @@ class DedicatedConnection:
             return None
         self.connection, replies, failed = None, [], False
         try:
-            async with AnswerTimeout(self._deadline.limit(REPLY_TIMEOUT_S), self._deadline):
+            with AnswerTimeout(self._deadline.limit(REPLY_TIMEOUT_S), self._deadline):
                 await connection.send(b"".join(map(pack, commands)))
                 for _ in commands:
                     try:
@@ -490,7 +490,7 @@ class DedicatedConnection:
         if block_s:
             self._deadline.postpone(block_s)
         try:
-            async with AnswerTimeout(wait_s, self._deadline, block_s):
+            with AnswerTimeout(wait_s, self._deadline, block_s):
                 await connection.send(packed)
                 reply = await connection.receive()
             await self._engine.check_not_replaced(connection, self._deadline)

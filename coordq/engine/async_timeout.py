@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
 from coordq.base.clock import monotonic
 from coordq.engine.deadline import Deadline
@@ -20,18 +20,33 @@ class AnswerTimeout:
     block_s: how long the command may block, on top of `seconds`.
     """
 
-    __slots__ = ("_check_at", "_deadline", "_ends_at", "_seconds", "_timeout", "_timer")
+    # It does not wrap `asyncio.timeout`, whose coroutines would slow down every call.
+    __slots__ = (
+        "_check_at",
+        "_deadline",
+        "_earlier_cancellations",
+        "_ends_at",
+        "_expired",
+        "_seconds",
+        "_task",
+        "_timer",
+    )
 
     def __init__(self, seconds: float, deadline: Deadline, block_s: float = 0.0) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._earlier_cancellations = task.cancelling()
+        self._expired = False
         self._seconds = block_s + seconds
         self._deadline = deadline
-        self._ends_at = monotonic() + self._seconds
-        self._timeout = asyncio.Timeout(None)
-        self._check_after(block_s + CHECK_EVERY_S)
+        now = monotonic()
+        self._ends_at = now + self._seconds
+        self._check_after(block_s + CHECK_EVERY_S, now)
 
-    def _check_after(self, seconds: float) -> None:
-        self._check_at = monotonic() + seconds
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
+    def _check_after(self, seconds: float, now: float) -> None:
+        self._check_at = now + seconds
+        self._timer = self._task.get_loop().call_later(seconds, self._check)
 
     def _check(self) -> None:
         now = monotonic()
@@ -40,16 +55,18 @@ class AnswerTimeout:
             self._ends_at += late_s
             self._deadline.postpone(late_s)
         if now < self._ends_at:
-            self._check_after(min(CHECK_EVERY_S, self._ends_at - now))
+            self._check_after(min(CHECK_EVERY_S, self._ends_at - now), now)
         else:
-            self._timeout.reschedule(0)
+            self._expired = True
+            self._task.cancel()
 
-    async def __aenter__(self) -> None:
-        await self._timeout.__aenter__()
+    def __enter__(self) -> None:
+        pass
 
-    async def __aexit__(self, *raised: Any) -> None:  # noqa: PYI036 - they are passed on
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._timer.cancel()
-        try:
-            await self._timeout.__aexit__(*raised)
-        except TimeoutError as error:
+        if not self._expired:
+            return
+        cancelled_by_others = self._task.uncancel() > self._earlier_cancellations
+        if isinstance(error, asyncio.CancelledError) and not cancelled_by_others:
             raise TimeoutError(f"no answer within {self._seconds:.1f} s") from error

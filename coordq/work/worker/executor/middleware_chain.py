@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,11 +47,17 @@ class MiddlewareChain:
             took = format_duration(self._grace_s * 1000)
             _log.error("%s took longer than %s: cancelled", name, took)
 
-    async def call(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
+    def call(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Awaitable[Any]:
         """Call the handler inside its middleware. Raises what that raises."""
+        # Each layer is a coroutine that costs time, so begin with the first one that is needed.
+        if run.handler.hooks.has_run_hooks:
+            return self._with_hooks(run, ctx, arguments)
+        if run.handler.signature.dependency_plan.steps:
+            return self._with_dependencies(run, ctx, arguments)
+        return self._call_handler(run, ctx, arguments)
+
+    async def _with_hooks(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
         hooks = run.handler.hooks
-        if not hooks.has_run_hooks:
-            return await self._with_dependencies(run, ctx, arguments)
         try:
             await hooks.call("before_run", ctx, arguments)
         except ControlException as signal:

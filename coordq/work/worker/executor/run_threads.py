@@ -52,7 +52,7 @@ class _ThreadCall:
         self.future = asyncio.wrap_future(future)
         return self.future
 
-    def run(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def run(self, fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Make the call in the current thread."""
         # In this order: either the event loop sees the thread, or the thread sees the cancellation.
         self.thread_id = threading.get_ident()
@@ -104,14 +104,15 @@ class RunThreads:
             run.pause_timeout()
             fn = partial(_call_with_timeout_resumed, run, fn)
         call = self._new_call(run)
-        job = call.job = self._pool.submit(partial(call.run, fn, *args, **kwargs))
+        job = call.job = self._pool.submit(call.run, fn, args, kwargs)
         call.future = job.future
         try:
-            return await job.result()
+            await job.future
         except asyncio.CancelledError:
             if run.reason is None:  # the handler goes on, and may need a thread for its fallback
                 self._pool.abandon(job)
             raise
+        return job.result()
 
     def watch_loop(self) -> None:
         """Also track `run_in_executor`, which `asyncio.to_thread` and `sync_to_async` use."""
@@ -126,7 +127,7 @@ class RunThreads:
             if run is None or not isinstance(executor, ThreadPoolExecutor | None):
                 return original(executor, func, *args)
             call = self._new_call(run)
-            call.future = original(executor, call.run, func, *args)
+            call.future = original(executor, call.run, func, args, {})
             return call.future
 
         loop.run_in_executor = run_in_executor  # type: ignore[assignment]

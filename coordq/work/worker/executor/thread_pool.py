@@ -33,9 +33,9 @@ class PoolJob:
         self.call = call
         self.started = self.ended = self.abandoned = False
 
-    async def result(self) -> Any:
-        """Wait for the call, and return its result or raise its error."""
-        result, error = await self.future
+    def result(self) -> Any:
+        """Return the result of the call, or raise its error. Await `future` first."""
+        result, error = self.future.result()
         if error is not None:
             raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
         return result
@@ -55,21 +55,24 @@ class ThreadPool:
         self._abandoned = 0
         """How many threads run a call that nobody waits for any more."""
         self._blocked = 0
+        self._results: dict[asyncio.AbstractEventLoop, list[tuple[PoolJob, Any, Any]]] = {}
+        """The ended calls that their event loop has not heard of, each with result and error."""
 
     async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function in a thread. If the caller is cancelled, the call is abandoned."""
         job = self.submit(partial(fn, *args, **kwargs))
         try:
-            return await job.result()
+            await job.future
         except asyncio.CancelledError:
             self.abandon(job)
             raise
+        return job.result()
 
-    def submit(self, call: Callable[[], Any]) -> PoolJob:
+    def submit(self, fn: Callable[..., Any], *args: Any) -> PoolJob:
         """Queue a call, which gets the caller's context variables."""
         context = contextvars.copy_context()
         context.run(blocking_call_hook.set, self._make_room)
-        job = PoolJob(partial(context.run, call))
+        job = PoolJob(partial(context.run, fn, *args))
         with self._lock:
             self._jobs.put(job)
             self._grow()
@@ -161,8 +164,18 @@ class ThreadPool:
         with self._lock:
             job.ended = True
             self._abandoned -= job.abandoned
-        with suppress(RuntimeError):  # the thread has outlived the event loop
-            job.loop.call_soon_threadsafe(_settle, job.future, result, error)
+            is_first = job.loop not in self._results
+            self._results.setdefault(job.loop, []).append((job, result, error))
+        if is_first:  # waking the event loop is slow, so later results go with this one
+            with suppress(RuntimeError):  # the thread has outlived the event loop
+                job.loop.call_soon_threadsafe(self._deliver_results, job.loop)
+
+    def _deliver_results(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._lock:
+            results = self._results.pop(loop)
+        for job, result, error in results:
+            if not job.future.done():
+                job.future.set_result((result, error))
 
     def close(self) -> None:
         """Let idle threads end. Those that are stuck end with the process."""
@@ -170,8 +183,3 @@ class ThreadPool:
             live = self._live
         for _ in range(live):
             self._jobs.put(None)
-
-
-def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-    if not future.done():
-        future.set_result((result, error))
