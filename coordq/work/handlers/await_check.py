@@ -8,28 +8,43 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from types import CoroutineType
-from typing import Any
+from typing import Any, Final
 
 from coordq.errors import InvalidInput
+from coordq.work.handlers.identity import running_task
+
+WAITS: Final = frozenset({"sleep", "wait_approval", "wait_for", "wait_signal"})
+START_TURNS: Final = 10
+"""Turns of the event loop in which a wait may start. Each asyncio task around it needs one."""
 
 
 class AwaitCheck:
     """The calls of one run that have not been awaited yet."""
 
-    __slots__ = ("dropped", "unstarted")
+    __slots__ = ("_waits", "dropped", "unstarted")
 
     def __init__(self) -> None:
         self.unstarted: dict[object, str] = {}
         """The method of each such call, by a token. The call itself must not be kept alive."""
         self.dropped = ""
         """The method of the first call to which the handler has lost its reference."""
+        self._waits: dict[object, object] = {}
+        """The asyncio task that called each wait, by the wait's token."""
 
     def watch(self, method: str, call: CoroutineType[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         """Returns the coroutine that the handler gets in place of `call`."""
         call.__qualname__ = f"ctx.{method}"  # for Python's own warning, which names the line
         token = object()
         self.unstarted[token] = method
+        if method in WAITS:
+            self._waits[token] = running_task()
+        elif self._waits and (waits := self._unstarted_waits_of_caller()):
+            return _CallAfterWaits(call, self, token, waits)
         return _WatchedCall(call, self, token)
+
+    def _unstarted_waits_of_caller(self) -> list[object]:
+        self._waits = {wait: task for wait, task in self._waits.items() if wait in self.unstarted}
+        return [wait for wait, task in self._waits.items() if task is running_task()]
 
     async def finish(self) -> None:
         """Raises InvalidInput (not-awaited) if a handler that has returned left a call behind."""
@@ -106,3 +121,32 @@ class _WatchedCall(Coroutine[Any, Any, Any]):
     def __class__(self) -> Any:
         """Satisfies `inspect.iscoroutine`, by which libraries decide whether to await a value."""
         return CoroutineType
+
+
+class _CallAfterWaits(_WatchedCall):
+    """A call that may not overtake the waits before it.
+
+    After `paid = ctx.wait_signal("paid")` the variable keeps the wait from being dropped, and the
+    next step would run without the signal.
+    """
+
+    __slots__ = ("_turns_left", "_waits")
+
+    def __init__(
+        self, call: Coroutine[Any, Any, Any], check: AwaitCheck, token: object, waits: list[object]
+    ) -> None:
+        super().__init__(call, check, token)
+        self._waits = waits
+        self._turns_left = START_TURNS
+
+    def send(self, value: Any = None, /) -> Any:
+        self._waits = [wait for wait in self._waits if wait in self._check.unstarted]
+        if not self._waits:
+            return super().send(value)
+        if self._turns_left == 0:
+            self.close()
+            raise not_awaited(self._check.unstarted[self._waits[0]])
+        self._turns_left -= 1
+        return None  # gives the event loop a turn, as `asyncio.sleep(0)` does
+
+    __next__ = send

@@ -145,3 +145,27 @@ def test_a_call_cannot_stand_in_for_its_result(client: Client, use: str) -> None
             with pytest.raises(TaskFailed, match=f"await ctx.{method}"):
                 uses_the_answer.enqueue(client, method, use).result(60)
             assert shipped == []
+
+
+@agent.task
+async def keeps_the_wait(ctx: Context, method: str) -> None:
+    _answer = CALLS[method](ctx)
+    await ctx.step("ship", shipped.append, method)
+
+
+@agent.task
+async def works_beside_a_wait(ctx: Context) -> str:
+    pause = asyncio.create_task(asyncio.wait_for(ctx.sleep(0.01), 60))
+    result = await ctx.step("pack", str, "packed")
+    await pause
+    return str(result)
+
+
+def test_a_step_does_not_overtake_a_wait_in_a_variable(client: Client) -> None:
+    """A wait that was given to an asyncio task is another matter."""
+    with InProcessWorker(client, agent):
+        for method in ("sleep", "wait_approval", "wait_for", "wait_signal"):
+            with pytest.raises(TaskFailed, match=f"await ctx.{method}"):
+                keeps_the_wait.enqueue(client, method).result(60)
+        assert works_beside_a_wait.enqueue(client).result(60) == "packed"
+    assert shipped == []
