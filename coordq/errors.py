@@ -174,7 +174,10 @@ class ReadOnly(Refused):
 
 
 class QueueFull(Refused):
-    """The queue is full. Try again after `retry_after` seconds, or raise its limit."""
+    """The queue is full. Try again after `retry_after` seconds, or raise its limit.
+
+    `retry_after` is None if waiting cannot help, because the task is too large for the empty queue.
+    """
 
 
 class ChannelFull(Refused):

@@ -130,7 +130,7 @@ def queue_full_error(reply: Any) -> QueueFull:
         depth=depth,
         max_backlog=max_backlog,
         bytes=size,
-        retry_after=RETRY_AFTER_S,
+        retry_after=RETRY_AFTER_S if depth else None,
     )
 
 

@@ -12,7 +12,7 @@ from coordq.engine.call import Argument, Call
 from coordq.errors import QueueFull
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, read_claim_result
-from coordq.work.tasks.calls.enqueue import RETRY_AFTER_S, TaskRequest, queue_full_error
+from coordq.work.tasks.calls.enqueue import TaskRequest, queue_full_error
 
 
 class Backlog(NamedTuple):
@@ -66,7 +66,7 @@ def check_can_fit(backlog: Backlog, request: TaskRequest) -> None:
         depth=backlog.tasks,
         max_backlog=backlog.max_backlog,
         bytes=backlog.bytes,
-        retry_after=RETRY_AFTER_S,
+        retry_after=None,
     )
 
 
