@@ -43,7 +43,7 @@ TEST_TOOLS: Final = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist")
 README_TESTS: Final = "tests/project/test_readme_examples.py"
 CONNECTION_TESTS: Final = ("tests/engine/test_deadline.py", "tests/engine/test_login.py")
 """Timeouts and TLS are where the versions of redis-py differ most."""
-HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
+HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(?:https|no)_proxy)")
 """The environment variables with which this machine reaches the Hugging Face hub."""
 USES: Final = {
     "a2a": """

@@ -119,12 +119,26 @@ class _EvalScript(Script):
 
 
 class _EvalClient(Redis):
+    def close(self) -> None:
+        """Also closes the pool. `from_pool` would arrange that, but redis-py 5.0.0 lacks it."""
+        super().close()
+        self.connection_pool.disconnect()
+
     def register_script(self, script: Any) -> Script:
         """For RQ's scripts: those of its scheduler's lock, of rate limits and of unique jobs."""
         return _EvalScript(self, script)
 
 
-class _MasterTLSConnection(SentinelManagedConnection, TLSConnection):
+class _MasterConnection(SentinelManagedConnection):
+    """A connection to the master that the Sentinels name."""
+
+    def read_response(self, *args: Any, **options: Any) -> Any:
+        if redis.__version__ == "5.0.0":  # its subscriptions pass an option that this class lacks
+            options.pop("push_request", None)
+        return super().read_response(*args, **options)
+
+
+class _MasterTLSConnection(_MasterConnection, TLSConnection):
     """A TLS connection to the master that the Sentinels name."""
 
 
@@ -178,10 +192,10 @@ def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -
         options |= {"lib_name": None, "lib_version": None}
     if address.kind != "sentinel":
         kind = CONNECTION_CLASSES[endpoint.kind]
-        return _EvalClient.from_pool(ForkReadyPool(connection_class=kind, **options))
+        return _EvalClient(connection_pool=ForkReadyPool(connection_class=kind, **options))
     del options["host"], options["port"]
-    kind = _MasterTLSConnection if endpoint.kind == "ssl" else SentinelManagedConnection
-    return _EvalClient.from_pool(_MasterPool(engine, connection_class=kind, **options))
+    kind = _MasterTLSConnection if endpoint.kind == "ssl" else _MasterConnection
+    return _EvalClient(connection_pool=_MasterPool(engine, connection_class=kind, **options))
 
 
 def check_rq_keys(client: Redis, namespace: str) -> None:

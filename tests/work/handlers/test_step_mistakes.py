@@ -40,15 +40,15 @@ def test_a_result_of_an_sdk_that_cannot_be_read_back(client: Client) -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> None:
-    """One that is kept for later is no mistake."""
+    """One that is kept in a variable is no mistake, if it is awaited before the next step."""
     agent = Agent("newcomer")
     done: list[str] = []
 
     @agent.task
     async def clean(ctx: Context) -> None:
         later = ctx.wait_approval("read")
-        await ctx.step("prepare", done.append, "prepare")
         await later
+        await ctx.step("prepare", done.append, "prepare")
         ctx.wait_approval("delete")
         await ctx.step("delete", done.append, "delete")
 

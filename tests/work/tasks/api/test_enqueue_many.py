@@ -107,7 +107,7 @@ def test_refusing_is_all_or_nothing(client: Client) -> None:
     with pytest.raises(QueueFull) as caught:
         client.tasks.enqueue_many([("job", {})] * 6, queue="small", on_full="reject")
     assert client.queues.get("small").ready == 0
-    assert caught.value.retry_after > 0
+    assert caught.value.retry_after is None, "six tasks never fit"
 
 
 def test_waiting_enqueues_the_tasks_that_fit(client: Client) -> None:
