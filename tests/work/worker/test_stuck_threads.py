@@ -261,8 +261,8 @@ def test_a_successor_does_not_use_the_slot_of_a_recycled_child(
     """Otherwise `--max-tasks-per-child 1` starts a process for every task of a backlog."""
     worker = new_worker(targets=TARGETS, concurrency=1, max_tasks=1)
     first = client.tasks.enqueue("neighbour", {"path": str(path)})
-    second = client.tasks.enqueue("is_alive", {"pid": os.getpid()})
     worker.wait_for("serves:", times=2)
+    second = client.tasks.enqueue("is_alive", {"pid": os.getpid()})
 
     with pytest.raises(WaitTimeout):
         second.result(1)
