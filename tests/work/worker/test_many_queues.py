@@ -17,7 +17,7 @@ from tests.work.worker.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.integration
 
-QUEUES = tuple((f"q{number}", 1) for number in range(3000))
+QUEUES = tuple((f"q{number}", None) for number in range(3000))
 AGENT = """
 from itertools import count
 from coordq import Agent
