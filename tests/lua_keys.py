@@ -29,12 +29,12 @@ LUA_KEYS = {
     "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
     "blobs": "Names of the large values in the blob store: ZSET, scored by the next check.",
     "breaker:<subject>": (
-        "A circuit breaker: HASH, see lua/lib/breaker.lua, may expire; shard 0 only."
+        "A circuit breaker: HASH, see lua/breakers/lib/breaker.lua, may expire; shard 0 only."
     ),
     "bucket:<slot>": "When a limit's bucket is full again: STRING, microseconds, expires.",
     "bus:call-nonce:<nonce>": "The reply of a call, for repeated calls: STRING, expires.",
     "bus:capacities": "Capacities of channels and patterns: HASH of `<entries> <bytes>`.",
-    "bus:ch:<channel>": "A channel's counters and capacity: HASH, see lua/lib/channel.lua.",
+    "bus:ch:<channel>": "A channel's counters and capacity: HASH, see lua/bus/lib/channel.lua.",
     "bus:channel-groups:<channel>": (
         "The groups of a channel: HASH of group to +, or - while it is being removed."
     ),
@@ -46,13 +46,13 @@ LUA_KEYS = {
     ),
     "bus:consumers:<group>": "Consumers of a group and when each joined: HASH.",
     "bus:deferred:<group>|<route>": (
-        "Messages that wait for one listener: ZSET, expires, see lua/lib/listener_delivery.lua."
+        "Messages that wait for one listener: ZSET, expires, see lua/bus/lib/listener_delivery.lua."
     ),
     "bus:delivery-log": (
         "The groups that the newest messages went to, and those that dropped them: STRING, expires."
     ),
     "bus:delivery-log:older": (
-        "Earlier pages of the delivery log: STREAM, capped, expires, see lua/lib/delivery_log.lua."
+        "Earlier pages of the delivery log: STREAM, capped, expires, see bus/lib/delivery_log."
     ),
     "bus:delivery-notes:<group>": "Crashes and routes of a group's messages: HASH, expires.",
     "bus:exclusive-consumer:<group>": (
@@ -78,7 +78,7 @@ LUA_KEYS = {
         "The participants of a session: HASH of name to `<state> <at> <nth> <role>`."
     ),
     "bus:pattern-index": (
-        "The patterns of groups and capacities, sorted: ZSET, see lua/lib/pattern_index.lua."
+        "The patterns of groups and capacities, sorted: ZSET, see lua/bus/lib/pattern_index.lua."
     ),
     "bus:patterns": "Patterns of the groups that have any: HASH.",
     "bus:pending-acks:<channel>": (
@@ -93,7 +93,7 @@ LUA_KEYS = {
     "bus:room-waits:<channel>": (
         "The full channels for which the listeners of a channel wait: ZSET, expires."
     ),
-    "bus:session:<session_id>": "A session: HASH, see lua/lib/session.lua.",
+    "bus:session:<session_id>": "A session: HASH, see lua/sessions/lib/session.lua.",
     "bus:sessions": "Sessions and when each last changed: ZSET, score in milliseconds.",
     "bus:sessions:due": (
         "Sessions and when each has to be closed or deleted: ZSET, score in milliseconds."
@@ -104,12 +104,12 @@ LUA_KEYS = {
     ),
     "bus:version": "A counter of changes of groups and capacities: STRING.",
     "approvals": "The tasks that wait for an approval: ZSET, all of score 0.",
-    "budget:<task_id>": "What a task has spent, and its budget: HASH, see lua/lib/budget.lua.",
+    "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
     "output:<task_id>": "What a task has emitted: HASH, see lua/tasks/emit.lua.",
     "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
     "steps:<task_id>": "The completed steps of a task: HASH, see lua/tasks/store_step.lua.",
     "checkpoint:<task_id>": (
-        "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."
+        "What a task keeps from one run to the next: HASH, see lua/tasks/lib/checkpoints.lua."
     ),
     "known-id:<task_id>": "An id that its caller chose, until a day after its record: STRING.",
     "claim-passed:<name>": (
@@ -154,7 +154,7 @@ LUA_KEYS = {
     "limit-remote:<slot>": (
         "Tasks of other shards that a limit has refused: ZSET, expires; shard 0 only."
     ),
-    "limits": "Limits that are set: HASH, name to text, see lua/lib/limit_state.lua.",
+    "limits": "Limits that are set: HASH, name to text, see lua/limits/lib/limit_state.lua.",
     "memory:changes": "Ids of memory entries that changed: STREAM, capped.",
     "memory:earlier": "Superseded memory entries: ZSET of `<successor> <id>`, all of score 0.",
     "memory:entry:<entry_id>": (
@@ -167,15 +167,15 @@ LUA_KEYS = {
     ),
     "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
     "meta": "The layout of the namespace: HASH on shard 0, with copies, see lua/lib/layout.lua.",
-    "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua.",
+    "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see tasks/lib/retention.",
     "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
     "outbox-numbers": (
         "The last outbox entry that was sent, and the last one applied from each shard: HASH."
     ),
-    "outbox:<target>": "Changes that another shard has to apply: ZSET, see lua/lib/outbox.lua.",
+    "outbox:<target>": "Changes that another shard has to apply: ZSET, see shards/lib/outbox.",
     "pauses": "Limits under which nothing starts: ZSET, score = until when, in milliseconds.",
     "permit-request:<task_id>": (
-        "A task's open request for a permit: STRING, expires, see lua/lib/shared_limits.lua."
+        "A task's open request for a permit: STRING, expires, see lua/limits/lib/shared_limits.lua."
     ),
     "permit:<task_id>": (
         "The permission for a limited task of another shard to start: STRING; shard 0 only."
@@ -207,7 +207,7 @@ LUA_KEYS = {
         "A register of `client.consensus` without etcd: HASH, version and data; shard 0 only."
     ),
     "remote-waits:<task_id>": (
-        "Tasks of other shards that a task waits for: HASH, see lua/lib/remote_waits.lua."
+        "Tasks of other shards that a task waits for: HASH, see lua/shards/lib/remote_waits.lua."
     ),
     "report:<part>": (
         "The last report of a service of the leader: STRING, JSON, expires; shard 0 only."
@@ -230,7 +230,7 @@ LUA_KEYS = {
     ),
     "spent:<slot>": "Units of a budget that are spent: STRING, expires with the period.",
     "store-binding": (
-        "The consensus store that elects the leaders, see lua/lib/election_mode.lua: HASH."
+        "The consensus store that elects the leaders, see supervisor/lib/election_mode: HASH."
     ),
     "task-summaries:times": (
         "When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."

@@ -39,7 +39,7 @@ def external_claimants(root: str) -> str:
 
 
 def agents(root: str) -> str:
-    """The registry of agents: HASH, name to record, see lua/lib/agents.lua; shard 0 only."""
+    """The registry of agents: HASH, name to record, see lua/agents/lib/agents.lua; shard 0 only."""
     return f"{root}agents"
 
 

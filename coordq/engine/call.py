@@ -7,14 +7,17 @@ alone or many at once.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, Final, Generic, TypeVar
 
+from coordq.engine import scripts
+
 T = TypeVar("T")
 
 Argument = str | bytes | int | float
+NamedArguments = Mapping[str, Argument | Iterable[Argument]]
 BLOCK_MIN_S: Final = 0.002
 """Redis 6.2 takes a millisecond, like 0, for "no limit"."""
 BLOCK_S: Final = 2.0
@@ -52,9 +55,20 @@ class Call(Generic[T]):
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
 
 
-def paged(script: str, shard: int, args: Iterable[Argument], read: Callable[[Any], T]) -> Call[T]:
+def named_call(script: str, shard: int, args: NamedArguments, read: Callable[[Any], T]) -> Call[T]:
+    """Returns a call whose arguments are given by the names in the script's header."""
+    return Call(script, shard, scripts.load(script).order(args), read)
+
+
+def paged(
+    script: str, shard: int, args: Iterable[Argument] | NamedArguments, read: Callable[[Any], T]
+) -> Call[T]:
     """Returns the call of a script that works in pages. `args` are those before the cursor."""
-    return Call(script, shard, (*args, ""), read, paged=True)
+    if isinstance(args, Mapping):
+        ordered = scripts.load(script).order({**args, "cursor": ""})
+    else:
+        ordered = (*args, "")
+    return Call(script, shard, ordered, read, paged=True)
 
 
 def next_page(call: Call[Any], reply: list[Any]) -> Call[list[Any]]:

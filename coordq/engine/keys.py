@@ -14,7 +14,7 @@ def root(namespace: str, shard: int | str) -> str:
 
 
 def task(root: str, task_id: str) -> str:
-    """A task's record: STRING, see lua/lib/record.lua."""
+    """A task's record: STRING, see lua/tasks/lib/record.lua."""
     return f"{root}t:{task_id}"
 
 
@@ -24,7 +24,7 @@ def payload(root: str, task_id: str) -> str:
 
 
 def outcome(root: str, task_id: str) -> str:
-    """A result or error larger than 2 KiB: STRING, JSON, see lua/lib/outcome.lua."""
+    """A result or error larger than 2 KiB: STRING, JSON, see lua/tasks/lib/outcome.lua."""
     return f"{root}o:{task_id}"
 
 
@@ -69,7 +69,7 @@ def schedules(root: str) -> str:
 
 
 def due(root: str) -> str:
-    """What is due when, such as delayed tasks and timeouts: ZSET, see lua/lib/promote.lua."""
+    """What is due when, such as delayed tasks and timeouts: ZSET, see lua/tasks/lib/promote.lua."""
     return f"{root}due"
 
 
@@ -139,17 +139,17 @@ def mailbox(root: str, name: str) -> str:
 
 
 def spawned(root: str, task_id: str) -> str:
-    """The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."""
+    """The key and id of each task that a task has spawned: HASH, see lua/tasks/lib/spawn.lua."""
     return f"{root}spawned:{task_id}"
 
 
 def needed_by(root: str, task_id: str) -> str:
-    """The tasks that need the record of a task: ZSET, see lua/lib/retention.lua."""
+    """The tasks that need the record of a task: ZSET, see lua/tasks/lib/retention.lua."""
     return f"{root}needed-by:{task_id}"
 
 
 def history(root: str, hour: int | str) -> str:
-    """Counts of outcomes for each minute of an hour: STRING, expires, see lua/lib/queue.lua."""
+    """Counts of outcomes for each minute of an hour: STRING, expires, see tasks/lib/queue."""
     return f"{root}history:{hour}"
 
 
@@ -174,12 +174,12 @@ def progress(root: str, task_id: str) -> str:
 
 
 def children(root: str, task_id: str) -> str:
-    """Edges from a task, or from a flow to its first tasks: LIST, see lua/lib/edge_rules.lua."""
+    """Edges from a task, or from a flow to its first tasks: LIST, see flows/lib/edge_rules."""
     return f"{root}children:{task_id}"
 
 
 def pending_parents(root: str, task_id: str) -> str:
-    """What a task with several parents waits for: HASH, see lua/lib/edge_rules.lua."""
+    """What a task with several parents waits for: HASH, see lua/flows/lib/edge_rules.lua."""
     return f"{root}pending-parents:{task_id}"
 
 

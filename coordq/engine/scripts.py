@@ -1,27 +1,38 @@
 """Loads the Lua scripts and checks their calls.
 
-`lua/<folder>/<name>.lua` is a script. `lua/lib/<name>.lua` is a library that scripts include by
-`--- @include lib/<name>`. Each begins with a comment that lists KEYS, ARGV and the result; from it
-a call with missing arguments is refused by their names.
+`lua/<feature>/<name>.lua` is a script, and a file in a `lib` folder is a library. Each begins with
+a header comment, which lists KEYS, ARGV and the result. Before a script is sent to Redis:
+
+- `--- @include tasks/lib/record` is replaced with that library, the first time it occurs.
+- `ARG.queue` becomes `ARGV[2]`, and `ARG_INDEX.queue` becomes `2`, as the header says.
+- `FLAG.HOLDS_SLOTS` and the other names in `codes.py` become strings. One that `..` joins with a
+  string or with another name becomes part of that string, so names cost Redis nothing.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from coordq.base import settings
+from coordq.engine import codes
 from coordq.errors import CoordqError
 
-_INCLUDE: Final = re.compile(r"^--- @include (\S+)\s*$", re.MULTILINE)
+_INCLUDE: Final = re.compile(r"--- @include (\S+)")
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
-_ARGUMENT: Final = re.compile(r"^ARGV\[(\d+)(\.\.\.)?\]\s+(.*)$", re.MULTILINE)
+_ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
+_ARGUMENT_NAME: Final = re.compile(r"(ARG|ARG_INDEX)\.(\w+)")
+_CODE_NAME: Final = re.compile(r"([A-Z][A-Z_]+)\.([A-Z]\w*)")
+_CODE_QUOTE: Final = "\0"
+"""Encloses a replaced code until it has been joined with the strings beside it."""
+_JOINT: Final = re.compile(r"\0\s*\.\.\s*['\0]|'\s*\.\.\s*\0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,24 +44,42 @@ class Script:
     sha: str
     header: str
     args: tuple[str, ...]
-    """What each fixed ARGV is, as the header says."""
-    open_ended: bool
-    """Whether more arguments may follow the fixed ones."""
+    """The names of the fixed arguments, in the order of ARGV."""
+    rest: str | None
+    """The name of the list of arguments that may follow the fixed ones, if there is one."""
     checks_layout: bool
     """Whether it takes the caller's number of shards; see lua/lib/layout.lua."""
 
     def check(self, amount: int) -> None:
-        """Raise CoordqError (script-error) if this number of arguments cannot be right."""
+        """Raises CoordqError (script-error) if this number of arguments cannot be right."""
         missing = self.args[amount:]
         if missing:
-            raise CoordqError(
-                f"{self.name} was called without: {'; '.join(missing)}.", code="script-error"
+            raise _script_error(f"{self.name} was called without: {', '.join(missing)}.")
+        if amount > len(self.args) and self.rest is None:
+            raise _script_error(
+                f"{self.name} takes {len(self.args)} arguments and was called with {amount}."
             )
-        if amount > len(self.args) and not self.open_ended:
-            raise CoordqError(
-                f"{self.name} takes {len(self.args)} arguments and was called with {amount}.",
-                code="script-error",
+
+    def order(self, arguments: Mapping[str, Any]) -> tuple[Any, ...]:
+        """Returns named arguments in the order of ARGV. The value of `rest` is an iterable.
+
+        Raises:
+            CoordqError: If a name is missing or unknown (`script-error`).
+        """
+        expected = self.args if self.rest is None else (*self.args, self.rest)
+        if arguments.keys() != set(expected):
+            raise _script_error(
+                f"{self.name} takes {', '.join(expected)}, "
+                f"and was called with {', '.join(arguments)}."
             )
+        values = [arguments[name] for name in self.args]
+        if self.rest is not None:
+            values.extend(arguments[self.rest])
+        return tuple(values)
+
+
+def _script_error(message: str) -> CoordqError:
+    return CoordqError(message, code="script-error")
 
 
 @cache
@@ -85,62 +114,101 @@ def _read(name: str) -> str:
     return file.read_text(encoding="utf-8")
 
 
-def _without_header(text: str) -> str:
-    return _HEADER.sub("", text, count=1)
-
-
-def _resolve_includes(text: str, included: set[str]) -> str:
-    """`text` with each include replaced by the library's body, the first time it is included."""
+def _resolve_arguments(name: str, body: str, arguments: list[str]) -> str:
+    """Replaces `ARG.<name>` and `ARG_INDEX.<name>` in the body of a script or library."""
 
     def replace(match: re.Match[str]) -> str:
-        name = match.group(1)
-        if name in included:
+        prefix, argument = match.groups()
+        if arguments.count(argument) != 1:
+            raise _script_error(
+                f"lua/{name}.lua uses {match[0]}, but its header does not name exactly one such "
+                "argument. A library has no arguments, so pass it a parameter."
+            )
+        index = arguments.index(argument) + 1
+        return f"ARGV[{index}]" if prefix == "ARG" else str(index)
+
+    return _ARGUMENT_NAME.sub(replace, body)
+
+
+def _resolve_codes(name: str, body: str) -> str:
+    """Replaces the names from `codes.py`, so that `' ' .. OPTION.FLOW .. '='` becomes `' f='`."""
+
+    def replace(match: re.Match[str]) -> str:
+        group, member = match.groups()
+        code = getattr(getattr(codes, group, None), member, None)
+        if code is None:
+            raise _script_error(
+                f"lua/{name}.lua uses {match[0]}, which coordq/engine/codes.py does not define."
+            )
+        return f"{_CODE_QUOTE}{code}{_CODE_QUOTE}"
+
+    replaced = _CODE_NAME.sub(replace, body)
+    return _JOINT.sub("", replaced).replace(_CODE_QUOTE, "'")
+
+
+def _assemble(name: str, text: str, arguments: list[str], included: set[str]) -> str:
+    """Returns the body of a file as plain Lua, and adds the libraries in it to `included`."""
+
+    def include(match: re.Match[str]) -> str:
+        library = match[1]
+        if library in included:
             return ""
-        included.add(name)
-        return _resolve_includes(_without_header(_read(name)), included)
+        included.add(library)
+        return _assemble(library, _read(library), [], included)
 
-    return _INCLUDE.sub(replace, text)
+    body = _HEADER.sub("", text, count=1)
+    body = _resolve_arguments(name, body, arguments)
+    body = _resolve_codes(name, body)
+    return _INCLUDE.sub(include, body)
 
 
-def _read_arguments(header: str) -> tuple[tuple[str, ...], bool]:
-    fixed: list[str] = []
-    open_ended = False
-    for number, more, text in _ARGUMENT.findall(header):
-        if more:
-            open_ended = True
-        else:
-            fixed.append(f"ARGV[{number}] {re.sub(' +', ' ', text.strip())}")
-    return tuple(fixed), open_ended
+def library_source(name: str) -> str:
+    """Returns a library as plain Lua, with the libraries that it includes."""
+    return _assemble(name, _read(name), [], {name})
 
 
 @cache
 def load(name: str) -> Script:
-    """The script called `name`, such as "tasks/claim". Raises CoordqError (script-missing)."""
+    """Returns the script called `name`, such as "tasks/claim".
+
+    Raises:
+        CoordqError: If a file is missing (`script-missing`) or has an unknown name in it
+            (`script-error`).
+    """
     text = _read(name)
     header = _HEADER.match(text)
     if header is None:
         raise CoordqError(
             f"lua/{name}.lua does not open with its header comment.", code="script-missing"
         )
+    declared = _ARGUMENT_LINE.findall(header[1])
     included: set[str] = set()
-    source = _resolve_includes(_without_header(text), included)
-    args, open_ended = _read_arguments(header.group(1))
-    sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
-    return Script(name, source, sha, header.group(1), args, open_ended, "lib/layout" in included)
-
-
-def names() -> list[str]:
-    """The names of all scripts."""
-    folders = (entry for entry in lua_root().iterdir() if entry.is_dir() and entry.name != "lib")
-    return sorted(
-        f"{folder.name}/{file.name.removesuffix('.lua')}"
-        for folder in folders
-        for file in folder.iterdir()
-        if file.name.endswith(".lua")
+    source = _assemble(name, text, [argument for _, argument in declared], included)
+    return Script(
+        name=name,
+        source=source,
+        sha=hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest(),
+        header=header[1],
+        args=tuple(argument for dots, argument in declared if not dots),
+        rest=next((argument for dots, argument in declared if dots), None),
+        checks_layout="lib/layout" in included,
     )
 
 
+def _file_names(folder: Traversable, prefix: str = "") -> Iterator[str]:
+    """Yields the names of all scripts and libraries below a folder."""
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            yield from _file_names(entry, f"{prefix}{entry.name}/")
+        elif entry.name.endswith(".lua"):
+            yield prefix + entry.name.removesuffix(".lua")
+
+
+def names() -> list[str]:
+    """Returns the names of all scripts, without the libraries."""
+    return sorted(name for name in _file_names(lua_root()) if "lib" not in name.split("/"))
+
+
 def read_all() -> str:
-    """The text of all scripts and libraries."""
-    files = (file for one in lua_root().iterdir() if one.is_dir() for file in one.iterdir())
-    return "".join(file.read_text("utf-8") for file in files if file.name.endswith(".lua"))
+    """Returns the text of all scripts and libraries."""
+    return "".join(map(_read, _file_names(lua_root())))

@@ -16,15 +16,15 @@ a2a/list_tasks skips. Each call examines a few entries, and removes those whose 
 ]]
 --- @include lib/clock
 local LIST_KEEP_MS, EXAMINED = 30 * 86400000, 4
-local list, message = KEYS[1] .. 'a2a:tasks:' .. ARGV[1], KEYS[1] .. 'a2a:message:' .. ARGV[2]
+local list, message = KEYS[1] .. 'a2a:tasks:' .. ARG.owner, KEYS[1] .. 'a2a:message:' .. ARG.message
 local known = redis.call('GET', message)
-local id = known or ARGV[3]
-redis.call('ZADD', list, now, id .. ARGV[4])
+local id = known or ARG.id
+redis.call('ZADD', list, now, id .. ARG.context)
 redis.call('PEXPIRE', list, LIST_KEEP_MS)
-if not known then redis.call('SET', message, id, 'PX', ARGV[5]) end
+if not known then redis.call('SET', message, id, 'PX', ARG.keep_ms) end
 
 for _, entry in ipairs(redis.call('ZRANDMEMBER', list, EXAMINED)) do
-  local is_old = tonumber(redis.call('ZSCORE', list, entry)) < now - tonumber(ARGV[5])
+  local is_old = tonumber(redis.call('ZSCORE', list, entry)) < now - tonumber(ARG.keep_ms)
   if is_old and redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(entry, 1, 22)) == 0 then
     redis.call('ZREM', list, entry)
   end

@@ -15,17 +15,17 @@ Returns  1  the task was resumed, by this call or an earlier one for this messag
 tasks/send_signal would resume the tasks of all callers.
 ]]
 --- @include lib/event
---- @include lib/make_ready
---- @include lib/finalize_task
-local message = KEYS[1] .. 'a2a:message:' .. ARGV[2]
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/finalize_task
+local message = KEYS[1] .. 'a2a:message:' .. ARG.message
 -- first, as Redis allows it at maxmemory: input lets a task end
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('EXISTS', message) == 1 then return 1 end
 
-local task = load_record(ARGV[1])
-local wait = task and task.state == 'p' and get_waits().get(task)
-if not wait or wait.is_step or wait.kind ~= 'signal' or wait.name ~= ARGV[3] then return 0 end
-redis.call('SET', message, ARGV[1], 'PX', ARGV[5])
-get_waits().resume(task, wait, '{"value":' .. ARGV[4] .. '}')
+local task = load_record(ARG.id)
+local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
+if not wait or wait.is_step or wait.kind ~= 'signal' or wait.name ~= ARG.signal then return 0 end
+redis.call('SET', message, ARG.id, 'PX', ARG.keep_ms)
+get_waits().resume(task, wait, '{"value":' .. ARG.value .. '}')
 flush_changes()
 return 1

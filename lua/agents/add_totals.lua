@@ -18,21 +18,24 @@ are kept.
 --- @include lib/clock
 local AGENTS_MAX = 10000
 local totals_key, updated_key = KEYS[1] .. 'agent-totals', KEYS[1] .. 'agent-totals:updated'
-local source_key = KEYS[1] .. 'agent-counts:' .. ARGV[1]
+local source_key = KEYS[1] .. 'agent-counts:' .. ARG.source
 
 local function parse(text)
-  local succeeded, failed, worked_ms = string.match(text and #text < 50 and text or '', '^(%d+) (%d+) (%d+)$')
+  local succeeded, failed, worked_ms =
+    string.match(text and #text < 50 and text or '', '^(%d+) (%d+) (%d+)$')
   return succeeded and { tonumber(succeeded), tonumber(failed), tonumber(worked_ms) }
 end
 
 -- first, as Redis allows it at maxmemory: work that was accepted is counted when Redis is full
-redis.call('PEXPIRE', source_key, ARGV[2])
+redis.call('PEXPIRE', source_key, ARG.keep_ms)
 for at = 3, #ARGV, 3 do
   local name, counts = ARGV[at], parse(ARGV[at + 1])
   local saved = parse(redis.call('HGET', source_key, name)) or parse(ARGV[at + 2])
   if counts[1] + counts[2] > saved[1] + saved[2] then
     local total = parse(redis.call('HGET', totals_key, name)) or { 0, 0, 0 }
-    for i = 1, 3 do total[i] = string.format('%.0f', total[i] + math.max(0, counts[i] - saved[i])) end
+    for i = 1, 3 do
+      total[i] = string.format('%.0f', total[i] + math.max(0, counts[i] - saved[i]))
+    end
     redis.call('ZADD', updated_key, now, name)
     redis.call('HSET', totals_key, name, table.concat(total, ' '))
     redis.call('HSET', source_key, name, ARGV[at + 1])
@@ -41,5 +44,5 @@ for at = 3, #ARGV, 3 do
     end
   end
 end
-redis.call('PEXPIRE', source_key, ARGV[2])
+redis.call('PEXPIRE', source_key, ARG.keep_ms)
 return 1

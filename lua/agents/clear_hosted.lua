@@ -8,12 +8,12 @@ ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they stay known, and are offline
 ]]
---- @include lib/agents
+--- @include agents/lib/agents
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local left = {} -- removed pairs are gone, so the cursor only has to be other than ""
-for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARGV[1], 100)) do
-  if budget <= 0 then return { ARGV[2] .. '+', left } end
-  if remove_host(ARGV[1], name) then left[#left + 1] = name end
+for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', ARG.worker, 100)) do
+  if budget <= 0 then return { ARG.cursor .. '+', left } end
+  if remove_host(ARG.worker, name) then left[#left + 1] = name end
 end
 return { '', left }

@@ -10,18 +10,19 @@ ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at th
 Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
 ]]
 --- @include lib/epoch
---- @include lib/agents
+--- @include agents/lib/agents
 --- @include lib/pages
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local left, added = 0, 0
 
 -- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes on, or "".
 local function check_workers(from)
   while budget > 0 do
-    local pair = redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
+    local pair =
+      redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
     if not pair then return '' end
     local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
     local alive = is_alive(worker)
@@ -32,7 +33,9 @@ local function check_workers(from)
 end
 
 local function check_external(name)
-  if is_external(name) or redis.call('HDEL', KEYS[1] .. 'external-agents', name) == 0 then return end
+  if is_external(name) or redis.call('HDEL', KEYS[1] .. 'external-agents', name) == 0 then
+    return
+  end
   note_offline(name, 'its heartbeats stopped')
   left, budget = left + 1, budget - 10
 end
@@ -52,7 +55,9 @@ end
 
 local function check_offline(name)
   local since = redis.call('HGET', KEYS[1] .. 'offline-agents', name)
-  if not since or now - (tonumber(since) or now) < tonumber(ARGV[2]) or stand_in_of(name) then return end
+  if not since or now - (tonumber(since) or now) < tonumber(ARG.after_ms) or stand_in_of(name) then
+    return
+  end
   for _, by in ipairs(named_stand_ins(name)) do
     if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
       added = added + 1
@@ -61,8 +66,10 @@ local function check_offline(name)
   end
 end
 
-local state = ARGV[3] ~= '' and cjson.decode(ARGV[3]) or { from = '-', external = {}, offline = {} }
+local state = ARG.cursor ~= '' and cjson.decode(ARG.cursor)
+  or { from = '-', external = {}, offline = {} }
 if state.from ~= '' then state.from = check_workers(state.from) end
-local stopped = state.from ~= '' or scan_members('HSCAN', KEYS[1] .. 'external-agents', state.external, check_external)
+local stopped = state.from ~= ''
+  or scan_members('HSCAN', KEYS[1] .. 'external-agents', state.external, check_external)
   or scan_members('HSCAN', KEYS[1] .. 'offline-agents', state.offline, check_offline)
 return { stopped and cjson.encode(state) or '', { left }, { added } }

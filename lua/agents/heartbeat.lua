@@ -9,17 +9,23 @@ ARGV[2]  load      0 idle to 1 busy, as text; "" when unknown
 Returns  how long it counts as online from now on, ms; 0: no such agent is known, register it; -1: workers host it,
          and their heartbeats count
 ]]
---- @include lib/agents
-local name = ARGV[1]
+--- @include agents/lib/agents
+local name = ARG.name
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local agent = load_agent(name)
 if not agent then return 0 end
 if agent.kind == 'w' then return -1 end
 local known = redis.call('HGET', KEYS[1] .. 'external-agents', name)
-local ttl_ms = tonumber(known and string.match(known, '^%d+ (%d+)') or cjson.decode(agent.profile).ttl_ms or 30000)
+local ttl_ms = tonumber(
+  known and string.match(known, '^%d+ (%d+)') or cjson.decode(agent.profile).ttl_ms or 30000
+)
 local was_online = is_external(name)
-redis.call('HSET', KEYS[1] .. 'external-agents', name,
-  string.format('%.0f', now + ttl_ms) .. ' ' .. string.format('%.0f', ttl_ms) .. ' ' .. ARGV[2])
+redis.call(
+  'HSET',
+  KEYS[1] .. 'external-agents',
+  name,
+  string.format('%.0f', now + ttl_ms) .. ' ' .. string.format('%.0f', ttl_ms) .. ' ' .. ARG.load
+)
 if not was_online then note_online(name, 'again, outside workers') end
 return ttl_ms

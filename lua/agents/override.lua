@@ -14,14 +14,14 @@ Returns  {verdict, number}
          unknown   there is no such agent
          an error WRONGSTORE <url>: that consensus store keeps the overrides
 ]]
---- @include lib/agents
---- @include lib/election_mode
+--- @include agents/lib/agents
+--- @include supervisor/lib/election_mode
 local refused = wrong_store_error('')
 if refused then return refused end
 redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
-local agent = load_agent(ARGV[1])
+local agent = load_agent(ARG.name)
 if not agent then return { 'unknown', 0 } end
-if agent.override == ARGV[3] then return { 'ok', agent.version } end
-if agent.version ~= tonumber(ARGV[2]) then return { 'conflict', agent.version } end
-set_override(ARGV[1], agent, ARGV[3], ARGV[4])
+if agent.override == ARG.override then return { 'ok', agent.version } end
+if agent.version ~= tonumber(ARG.expected) then return { 'conflict', agent.version } end
+set_override(ARG.name, agent, ARG.override, ARG.who)
 return { 'ok', agent.version }

@@ -17,8 +17,8 @@ Returns  {verdict, number}
 
 Called again with the same profile it returns ok, whatever is expected, because that may be a repeated call.
 ]]
---- @include lib/agents
-local name, profile, expected = ARGV[1], ARGV[2], ARGV[5]
+--- @include agents/lib/agents
+local name, profile, expected = ARG.name, ARG.profile, ARG.expected
 redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
@@ -29,8 +29,12 @@ if expected ~= '' and not same and tonumber(expected) ~= (agent and agent.versio
 end
 if not has_room_for({ name }) then return { 'full', 0 } end
 local was_online, known = is_external(name), agent ~= nil
-redis.call('HSET', KEYS[1] .. 'external-agents', name,
-  string.format('%.0f', now + tonumber(ARGV[3])) .. ' ' .. ARGV[3] .. ' ' .. ARGV[4])
+redis.call(
+  'HSET',
+  KEYS[1] .. 'external-agents',
+  name,
+  string.format('%.0f', now + tonumber(ARG.ttl_ms)) .. ' ' .. ARG.ttl_ms .. ' ' .. ARG.load
+)
 agent = set_profile(name, agent, profile, 'o', 'itself')
 if not was_online then note_online(name, (known and 'again, ' or '') .. 'outside workers') end
 return { 'ok', agent.version }

@@ -14,8 +14,8 @@ Returns  {cursor, {how many of them are new or have changed}}; -1 when the regis
 When two workers describe an agent differently, the last call counts: this happens while a new version of the agent
 is rolled out.
 ]]
---- @include lib/agents
-local from, worker, names, mine = tonumber(table.remove(ARGV)), ARGV[1], {}, {}
+--- @include agents/lib/agents
+local from, worker, names, mine = tonumber(table.remove(ARGV)), ARG.worker, {}, {}
 -- first, as Redis allows it at maxmemory: who is there must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for i = 2, #ARGV, 2 do
@@ -33,7 +33,9 @@ for i = from or 2, #ARGV, 2 do
   redis.call('HDEL', KEYS[1] .. 'external-agents', name)
   redis.call('ZADD', KEYS[1] .. 'agent-workers', 0, name .. ' ' .. worker)
   redis.call('ZADD', KEYS[1] .. 'worker-agents', 0, worker .. ' ' .. name)
-  if not was_online then note_online(name, (known == 1 and 'again, ' or '') .. 'by worker ' .. worker) end
+  if not was_online then
+    note_online(name, (known == 1 and 'again, ' or '') .. 'by worker ' .. worker)
+  end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
   if budget <= 0 then return { tostring(#ARGV + 1), { changed } } end

@@ -12,8 +12,8 @@ Returns  ok         also when it was so before
          nobody     the second is not known
          circle     the first already stands in for the second, perhaps through others
 ]]
---- @include lib/agents
-local name, by, who = ARGV[1], ARGV[2], ARGV[3]
+--- @include agents/lib/agents
+local name, by, who = ARG.name, ARG.by, ARG.who
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return 'unknown' end

@@ -12,24 +12,27 @@ Returns  {verdict, number}
          unknown   there is no such agent
          an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus store
 ]]
---- @include lib/agents
---- @include lib/election_mode
-local name = ARGV[1]
+--- @include agents/lib/agents
+--- @include supervisor/lib/election_mode
+local name = ARG.name
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then
-  local is_in_store = ARGV[2] == '1' and redis.call('HEXISTS', KEYS[1] .. 'agent-overrides', name) == 1
+  local is_in_store = ARG.forget == '1'
+    and redis.call('HEXISTS', KEYS[1] .. 'agent-overrides', name) == 1
   return is_in_store and wrong_store_error('') or { 'unknown', 0 }
 end
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
-local agent = ARGV[2] == '1' and load_agent(name)
+local agent = ARG.forget == '1' and load_agent(name)
 local refused = agent and agent.override ~= '{}' and wrong_store_error('')
 if refused then return refused end
 local left = redis.call('HDEL', KEYS[1] .. 'external-agents', name)
 if left == 1 then note_offline(name, 'it was unregistered') end
-if ARGV[2] == '0' then return { 'gone', left } end
-for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do remove_pair(worker, name) end
+if ARG.forget == '0' then return { 'gone', left } end
+for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do
+  remove_pair(worker, name)
+end
 redis.call('HDEL', KEYS[1] .. 'agents', name)
 redis.call('HDEL', KEYS[1] .. 'offline-agents', name)
 redis.call('HDEL', KEYS[1] .. 'agent-totals', name)

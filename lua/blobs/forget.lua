@@ -7,6 +7,6 @@ ARGV[1]  name      of the blob
 
 Returns  1
 ]]
-redis.call('ZREM', KEYS[1] .. 'blobs', ARGV[1])
-redis.call('HDEL', KEYS[1] .. 'blob-holds', ARGV[1])
+redis.call('ZREM', KEYS[1] .. 'blobs', ARG.name)
+redis.call('HDEL', KEYS[1] .. 'blob-holds', ARG.name)
 return 1

@@ -13,7 +13,7 @@ Returns  {how many were checked, {name, ...}}
 --- @include lib/clock
 local CHECK_MS, KEEP_MS = 30000, 60000
 local index, holds = KEYS[1] .. 'blobs', KEYS[1] .. 'blob-holds'
-local due = redis.call('ZRANGEBYSCORE', index, '-inf', now, 'LIMIT', 0, ARGV[1])
+local due = redis.call('ZRANGEBYSCORE', index, '-inf', now, 'LIMIT', 0, ARG.limit)
 local unused = {}
 -- After a deletion Redis lets a script write although it is full, and blobs must still be deleted then.
 if #due > 0 then redis.call('ZREM', index, unpack(due)) end

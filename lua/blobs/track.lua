@@ -10,8 +10,10 @@ Returns  1
 ]]
 --- @include lib/clock
 local FIRST_CHECK_MS, KEEP_MS = 10000, 60000
-local hold_ms = tonumber(ARGV[2])
-if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARGV[1], 1, 22)) == 1 then hold_ms = KEEP_MS end
-redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARGV[1])
-redis.call('HSET', KEYS[1] .. 'blob-holds', ARGV[1], string.format('%.0f', now + hold_ms))
+local hold_ms = tonumber(ARG.hold_ms)
+if redis.call('EXISTS', KEYS[1] .. 't:' .. string.sub(ARG.name, 1, 22)) == 1 then
+  hold_ms = KEEP_MS
+end
+redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.name)
+redis.call('HSET', KEYS[1] .. 'blob-holds', ARG.name, string.format('%.0f', now + hold_ms))
 return 1

@@ -13,9 +13,9 @@ Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, wi
          totals    {calls, failures, refused} since it was created
          good      trial calls that succeeded; trials: those that have not ended
          own       1 when it has thresholds of its own
-         thresholds see lib/breaker
+         thresholds see breakers/lib/breaker
 ]]
---- @include lib/breaker
+--- @include breakers/lib/breaker
 local MOST, PAGE, cursor = 1000, 50, table.remove(ARGV)
 local index = KEYS[1] .. 'breakers'
 local subjects, found = cursor ~= '' and cursor or table.concat(ARGV, ' '), {}
@@ -27,11 +27,21 @@ for at, subject in string.gmatch(subjects, '()([^ ]+)') do
   if not breaker.known then redis.call('ZREM', index, subject) end
   if breaker.known or #ARGV > 0 then
     found[#found + 1] = {
-      subject, breaker.known and 1 or 0, breaker.state, breaker.forced or '', breaker.wait_ms(), breaker.since or '0',
-      breaker.opened or '0', breaker.window_totals(),
-        { breaker.calls or '0', breaker.failures or '0', breaker.refused or '0' },
-      breaker.good or '0', breaker.count_probes(), breaker.set and 1 or 0, breaker.set or THRESHOLDS,
-        breaker.who or '', breaker.why or '',
+      subject,
+      breaker.known and 1 or 0,
+      breaker.state,
+      breaker.forced or '',
+      breaker.wait_ms(),
+      breaker.since or '0',
+      breaker.opened or '0',
+      breaker.window_totals(),
+      { breaker.calls or '0', breaker.failures or '0', breaker.refused or '0' },
+      breaker.good or '0',
+      breaker.count_probes(),
+      breaker.set and 1 or 0,
+      breaker.set or THRESHOLDS,
+      breaker.who or '',
+      breaker.why or '',
     }
   end
 end

@@ -11,21 +11,22 @@ ARGV[4]  why       text on one line
 
 Returns  1 when something was changed, else 0
 ]]
---- @include lib/breaker
-local what = ARGV[2]
-local breaker = load_breaker(ARGV[1])
-local why = ARGV[4] ~= '' and ': ' .. ARGV[4] or ''
+--- @include breakers/lib/breaker
+local what = ARG.what
+local breaker = load_breaker(ARG.subject)
+local why = ARG.why ~= '' and ': ' .. ARG.why or ''
 local changed = 0
 if what == 'reset' then
-  changed = (breaker.forced or breaker.state ~= 'closed' or breaker.window_totals()[1] > 0) and 1 or 0
+  changed = (breaker.forced or breaker.state ~= 'closed' or breaker.window_totals()[1] > 0) and 1
+    or 0
   redis.call('HDEL', breaker.key(), 'forced', 'who')
   breaker.forced = nil
-  if changed == 1 then breaker.change_state('closed', 'reset by ' .. ARGV[3] .. why) end
+  if changed == 1 then breaker.change_state('closed', 'reset by ' .. ARG.who .. why) end
 elseif breaker.forced ~= what then
   changed = 1
   breaker.forced = what
-  breaker.set_fields('forced', what, 'who', ARGV[3])
-  breaker.change_state(what, 'forced by ' .. ARGV[3] .. why)
+  breaker.set_fields('forced', what, 'who', ARG.who)
+  breaker.change_state(what, 'forced by ' .. ARG.who .. why)
 end
 if breaker.known or changed == 1 then breaker.touch() end
 return changed

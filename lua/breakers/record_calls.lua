@@ -18,21 +18,23 @@ Returns  {state, forced, wait_ms, allowed, token, thresholds}
          wait_ms   how long until it is worth asking again; 0 for now
          allowed   1 the call may be made, or nobody asked and it is closed; else 0
          token     if this is a trial call, to be sent with its outcome; else ""
-         thresholds see lib/breaker
+         thresholds see breakers/lib/breaker
 ]]
---- @include lib/breaker
+--- @include breakers/lib/breaker
 local REMEMBERED_MS, ASK_AGAIN_MS = 60000, 1000
-local subject, nonce, token, outcome = ARGV[1], ARGV[2], ARGV[6], ARGV[7]
+local subject, nonce, token, outcome = ARG.subject, ARG.nonce, ARG.token, ARG.outcome
 local breaker = load_breaker(subject)
-local calls, failures = tonumber(ARGV[3]), tonumber(ARGV[4])
+local calls, failures = tonumber(ARG.calls), tonumber(ARG.failures)
 
 local function judge()
   if breaker.forced or breaker.state ~= 'closed' or failures == 0 then return end
   local sums = breaker.window_totals()
   if sums[1] < breaker.least then return end
   if sums[2] >= breaker.need_failures and sums[2] >= breaker.share * sums[1] and sums[2] > 0 then
-    breaker.change_state('open', string.format('%d of %d calls failed in %g s', sums[2], sums[1],
-      breaker.window_ms / 1000))
+    breaker.change_state(
+      'open',
+      string.format('%d of %d calls failed in %g s', sums[2], sums[1], breaker.window_ms / 1000)
+    )
   end
 end
 
@@ -46,17 +48,28 @@ local function end_try()
   elseif outcome == 'good' then
     local good = redis.call('HINCRBY', breaker.key(), 'good', 1)
     breaker.good = good
-    if good >= breaker.probes then breaker.change_state('closed', good .. ' trial calls succeeded') end
+    if good >= breaker.probes then
+      breaker.change_state('closed', good .. ' trial calls succeeded')
+    end
   end
 end
 
-if redis.call('SET', KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
+if
+  redis.call(
+    'SET',
+    KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce,
+    '1',
+    'NX',
+    'PX',
+    REMEMBERED_MS
+  )
+then
   if calls > 0 then
     breaker.add_calls(calls, failures)
     redis.call('HINCRBY', breaker.key(), 'calls', calls)
     if failures > 0 then redis.call('HINCRBY', breaker.key(), 'failures', failures) end
   end
-  if ARGV[5] ~= '0' then redis.call('HINCRBY', breaker.key(), 'refused', ARGV[5]) end
+  if ARG.refused ~= '0' then redis.call('HINCRBY', breaker.key(), 'refused', ARG.refused) end
   if token ~= '' then end_try() end
   judge()
 end
@@ -66,15 +79,24 @@ if breaker.forced then
   allowed = breaker.forced == 'closed' and 1 or 0
 elseif breaker.state == 'closed' then
   allowed = 1
-elseif ARGV[8] == '1' then
-  if breaker.state == 'open' and wait == 0 then breaker.change_state('half-open', 'trial calls allowed') end
+elseif ARG.ask == '1' then
+  if breaker.state == 'open' and wait == 0 then
+    breaker.change_state('half-open', 'trial calls allowed')
+  end
   if breaker.state == 'half-open' then
-    if not breaker['@' .. nonce] and breaker.count_probes() + (tonumber(breaker.good or '') or 0) < breaker.probes then
-      breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARGV[9]))
+    if
+      not breaker['@' .. nonce]
+      and breaker.count_probes() + (tonumber(breaker.good or '') or 0) < breaker.probes
+    then
+      breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARG.trial_ms))
       breaker.set_fields('@' .. nonce, breaker['@' .. nonce])
     end
-    if breaker['@' .. nonce] then allowed, mine = 1, nonce else wait = math.min(ASK_AGAIN_MS, breaker.recovery_ms) end
+    if breaker['@' .. nonce] then
+      allowed, mine = 1, nonce
+    else
+      wait = math.min(ASK_AGAIN_MS, breaker.recovery_ms)
+    end
   end
 end
-if breaker.known or calls > 0 or ARGV[5] ~= '0' then breaker.touch() end
+if breaker.known or calls > 0 or ARG.refused ~= '0' then breaker.touch() end
 return { breaker.state, breaker.forced or '', wait, allowed, mine, breaker.set or THRESHOLDS }

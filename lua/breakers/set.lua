@@ -4,15 +4,15 @@ breakers/set: sets the thresholds of a breaker; shard 0 only.
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   what is called
-ARGV[2]  text      thresholds, see lib/breaker; "" for the defaults
+ARGV[2]  text      thresholds, see breakers/lib/breaker; "" for the defaults
 
 Returns  1 when something was changed, else 0
 
 The counters of its window are deleted, because the window may have another length; its state stays.
 ]]
---- @include lib/breaker
-local breaker = load_breaker(ARGV[1])
-local text = ARGV[2] ~= '' and ARGV[2] or nil
+--- @include breakers/lib/breaker
+local breaker = load_breaker(ARG.subject)
+local text = ARG.text ~= '' and ARG.text or nil
 if breaker.set == text then
   if breaker.known then breaker.touch() end
   return 0
@@ -23,6 +23,8 @@ if text then
 else
   redis.call('HDEL', breaker.key(), 'set')
 end
-for i = 0, TENTHS - 1 do redis.call('HDEL', breaker.key(), 'b' .. i) end
+for i = 0, TENTHS - 1 do
+  redis.call('HDEL', breaker.key(), 'b' .. i)
+end
 if breaker.known or text then breaker.touch() end
 return 1

@@ -11,11 +11,11 @@ ARGV[4]  join      1 for the first call of a process: what its predecessor held 
                    holds messages at least, because it extends them no sooner
 ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference. A worker adds lines: 1 to
                    interrupt its own wait for markers, else 0; then for each group "<want> <route> <want> ...": how
-                   many messages at most, and how many deferred ones for each listener (see lib/listener_delivery)
+                   many messages at most, and how many deferred ones for each listener (see bus/lib/listener_delivery)
 ARGV[6...]         settled messages, for one group and stream each:
          verdict   a acknowledged | n not acknowledged | r returned unhandled, which does not count as a
                    delivery | d dead letter | x dropped | p returned and deferred | s a suspect begins to run alone
-         group, stream   a stream is <lane><channel>, see lib/channel
+         group, stream   a stream is <lane><channel>, see bus/lib/channel
          how       a: bytes of all their headers and bodies; else "<delay_ms> <reason>": n: how long until it is
                    delivered again; d, and n after the last delivery: why it is a dead letter; p: "<route> <tried>"
          numbers   "number number ...", one for each entry: a: bytes of its header and body; else which delivery
@@ -42,16 +42,17 @@ it. Others have a negative `attempt`, and count when bus/start_deliveries says t
 -- first, as Redis allows it at maxmemory: acknowledgements free memory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
---- @include lib/acknowledge
---- @include lib/listener_delivery
+--- @include bus/lib/channel
+--- @include bus/lib/group
+--- @include bus/lib/acknowledge
+--- @include bus/lib/listener_delivery
 local REMEMBERED_MS, WANT_MAX, NOBODY = '60000', 500, '-'
-local cursor, consumer, left = table.remove(ARGV), ARGV[1], tonumber(ARGV[3])
-local batches, receipts = {}, { ARGV[2] }
-local group_names, interrupt, limits = string.match(ARGV[5], '^([^\n]*)\n?(%d?)(.*)$')
+local cursor, consumer, left = table.remove(ARGV), ARG.consumer, tonumber(ARG.want)
+local batches, receipts = {}, { ARG.nonce }
+local group_names, interrupt, limits = string.match(ARG.groups, '^([^\n]*)\n?(%d?)(.*)$')
 local is_worker = interrupt ~= ''
-local PREFETCH_MS, joins, prefetches = 100, string.sub(ARGV[4], 1, 1) == '1', string.sub(ARGV[4], 2) == 'p'
+local PREFETCH_MS, joins, prefetches =
+  100, string.sub(ARG.join, 1, 1) == '1', string.sub(ARG.join, 2) == 'p'
 
 local function counts_later(group, attempt)
   return prefetches and (attempt > 1 or (get_group_settings(group) or {}).deliveries == 1)
@@ -70,7 +71,8 @@ local function add_batch(group, stream, attempt, entries, note)
     local text = entries[i][2][2]
     if width == 4 then
       local header, body, ends, channel = split_fields(entries[i][2])
-      text, batches[at + 3], batches[at + 4], bytes = header, ends .. ' ' .. channel, body, bytes + #body
+      text, batches[at + 3], batches[at + 4], bytes =
+        header, ends .. ' ' .. channel, body, bytes + #body
     end
     batches[at + 1], batches[at + 2] = entries[i][1], text
     at, bytes = at + width, bytes + #text
@@ -81,13 +83,18 @@ end
 -- Repeats the reply to this nonce, as far as the consumer still holds the messages. Returns whether there was one.
 local function repeat_reply()
   local text = redis.call('GET', KEYS[1] .. 'bus:last-receive:' .. consumer)
-  if not text or string.match(text, '^[^\n]+') ~= ARGV[2] then return false end
-  for group, stream, first, last, uncounted in string.gmatch(text, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)') do
-    for _, pending_entry in ipairs(redis.call('XPENDING', stream_key(stream), group, first, last, WANT_MAX,
-      consumer)) do
+  if not text or string.match(text, '^[^\n]+') ~= ARG.nonce then return false end
+  for group, stream, first, last, uncounted in
+    string.gmatch(text, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)')
+  do
+    for _, pending_entry in
+      ipairs(redis.call('XPENDING', stream_key(stream), group, first, last, WANT_MAX, consumer))
+    do
       local entry = redis.call('XRANGE', stream_key(stream), pending_entry[1], pending_entry[1])[1]
       local note = read_note(group, stream .. ' ' .. pending_entry[1])
-      if entry then add_batch(group, stream, pending_entry[4] + tonumber(uncounted), { entry }, note) end
+      if entry then
+        add_batch(group, stream, pending_entry[4] + tonumber(uncounted), { entry }, note)
+      end
     end
   end
   return true
@@ -96,7 +103,7 @@ end
 -- Marks delivered entries as held, and remembers them for a repeated call: by the first and the last one, because
 -- nothing else that the consumer holds is between these. deliveries: how many they had before; nil: none.
 local function hold_entries(group, settings, stream, entries, deliveries)
-  local MANY, hold_ms = 24, math.max(settings.visibility, tonumber(string.sub(ARGV[4], 2)) or 0)
+  local MANY, hold_ms = 24, math.max(settings.visibility, tonumber(string.sub(ARG.join, 2)) or 0)
   local args, prefix, moment = {}, stream .. ' ', string.format('%d', now + hold_ms)
   for i = 1, #entries do
     args[2 * i - 1] = moment
@@ -112,9 +119,24 @@ local function hold_entries(group, settings, stream, entries, deliveries)
   end
   local uncounted = counts_later(group, (deliveries or 0) + 1)
   for _, entry in ipairs(uncounted and entries or {}) do
-    redis.call('XCLAIM', stream_key(stream), group, consumer, 0, entry[1], 'RETRYCOUNT', deliveries or 0, 'JUSTID')
+    redis.call(
+      'XCLAIM',
+      stream_key(stream),
+      group,
+      consumer,
+      0,
+      entry[1],
+      'RETRYCOUNT',
+      deliveries or 0,
+      'JUSTID'
+    )
   end
-  receipts[#receipts + 1] = group .. ' ' .. prefix .. entries[1][1] .. ' ' .. entries[#entries][1]
+  receipts[#receipts + 1] = group
+    .. ' '
+    .. prefix
+    .. entries[1][1]
+    .. ' '
+    .. entries[#entries][1]
     .. (uncounted and ' 1' or ' 0')
   left = left - #entries
 end
@@ -144,7 +166,8 @@ end
 -- Returns the next turn of a session for a group, and skips those that are for others; nil if the budget ends first.
 local function next_turn(group, key)
   while budget > 0 do
-    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', key, '>')
+    local read =
+      redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', key, '>')
     local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
@@ -172,7 +195,17 @@ local function read_stream(group, settings, stream, amount)
     if not entries then return end
   else
     if amount > 1 then amount = read_limit(string.sub(stream, 2), amount) end
-    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', string.format('%d', amount), 'STREAMS', key, '>')
+    local read = redis.pcall(
+      'XREADGROUP',
+      'GROUP',
+      group,
+      consumer,
+      'COUNT',
+      string.format('%d', amount),
+      'STREAMS',
+      key,
+      '>'
+    )
     entries = read and not read.err and read[1] and read[1][2] or {}
   end
   if #entries < amount or in_session then
@@ -191,8 +224,15 @@ end
 local function read_unread(group, settings, lane_end)
   local PAGE, TURN = '8', 32
   while left > 0 and budget > 0 do
-    local streams = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', '0',
-      PAGE)
+    local streams = redis.call(
+      'ZRANGEBYSCORE',
+      KEYS[1] .. 'bus:unread-index:' .. group,
+      '-inf',
+      lane_end,
+      'LIMIT',
+      '0',
+      PAGE
+    )
     if #streams == 0 then return end
     for _, stream in ipairs(streams) do
       if left <= 0 or budget <= 0 then return end
@@ -204,8 +244,13 @@ end
 local redelivery = nil
 local function get_redelivery()
   if redelivery then return redelivery end
---- @include lib/redelivery
-  redelivery = { due = redeliver_due, deferred = read_deferred, release = release_previous, settle = return_message }
+  --- @include bus/lib/redelivery
+  redelivery = {
+    due = redeliver_due,
+    deferred = read_deferred,
+    release = release_previous,
+    settle = return_message,
+  }
   return redelivery
 end
 
@@ -215,7 +260,10 @@ local function acknowledge(group, stream, ids, sizes, total)
   if redis.pcall('XACK', stream_key(stream), group, unpack(ids)) ~= #ids then
     local held, held_sizes, seen, size_at = {}, {}, {}, parse_numbers(sizes)
     for i, id in ipairs(ids) do
-      if not seen[id] and redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. id) then
+      if
+        not seen[id]
+        and redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. id)
+      then
         seen[id], held[#held + 1], held_sizes[#held_sizes + 1] = true, id, size_at[i] or 0
       end
     end
@@ -243,7 +291,9 @@ local function settle_all()
       done, budget = done + 1, budget - 8
       get_redelivery().settle(verdict, group, stream, how, ARGV[at + 5 + done], attempts[done] or 0)
     end
-    if done == amount then at, done = at + 6 + amount, 0 end
+    if done == amount then
+      at, done = at + 6 + amount, 0
+    end
     if budget <= 0 then return at .. ' ' .. done end
   end
   return ''
@@ -253,7 +303,9 @@ end
 local function refresh(group)
   group.stale = false
   group.head = redis.call('ZRANGE', KEYS[1] .. 'bus:unread-index:' .. group.name, '0', '0')[1]
-  group.due = tonumber(redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group.name, '0', '0', 'WITHSCORES')[2])
+  group.due = tonumber(
+    redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group.name, '0', '0', 'WITHSCORES')[2]
+  )
 end
 
 -- Calls a function that delivers messages of a group, within the limit of that group.
@@ -294,7 +346,8 @@ local function receive_all(all_groups)
     if group.head or group.due or group.settings.wants_events then groups[#groups + 1] = group end
   end
   if #groups == 0 then return end
-  local CRITICAL_END, NORMAL_END = string.format('(%d', LANE_RANK.n), string.format('(%d', LANE_RANK.l)
+  local CRITICAL_END, NORMAL_END =
+    string.format('(%d', LANE_RANK.n), string.format('(%d', LANE_RANK.l)
   for _, group in ipairs(groups) do
     group.routes = left > 0 and group.due and routes_with_messages(group)
     receive_lane(group, 'c', CRITICAL_END)
@@ -305,11 +358,13 @@ local function receive_all(all_groups)
   for _, group in ipairs(groups) do
     receive_lane(group, 'n', NORMAL_END)
     if left > 0 and group.settings.wants_events then
---- @include lib/event_messages
+      --- @include bus/lib/event_messages
       receive_from(group, read_events)
     end
   end
-  for _, group in ipairs(groups) do receive_lane(group, 'l', '+inf') end
+  for _, group in ipairs(groups) do
+    receive_lane(group, 'l', '+inf')
+  end
 end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
@@ -319,7 +374,12 @@ local function plan_next(groups, due)
     if group.stale ~= false then refresh(group) end
     if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end
     if group.has_room then
-      if group.head and left <= 0 or group.left <= 0 and (group.head or group.settings.wants_events) then more = 1 end
+      if
+        group.head and left <= 0
+        or group.left <= 0 and (group.head or group.settings.wants_events)
+      then
+        more = 1
+      end
       for _, route in ipairs(group.routes and routes_with_messages(group) or {}) do
         add_expiring_marker(group.name .. '|' .. route.name)
         more = 1
@@ -330,12 +390,13 @@ local function plan_next(groups, due)
   return due and math.max(0, math.floor(due - now)) or -1, more
 end
 
-local GROUPS_MAX, repeated, others = 40, repeat_reply(), {} -- others: see lib/select_groups
-local is_selecting, has_many = string.sub(cursor, 1, 1) == '{', select(2, string.gsub(group_names, ' ', '')) >= GROUPS_MAX
+local GROUPS_MAX, repeated, others = 40, repeat_reply(), {} -- others: see bus/lib/select_groups
+local is_selecting, has_many =
+  string.sub(cursor, 1, 1) == '{', select(2, string.gsub(group_names, ' ', '')) >= GROUPS_MAX
 if not repeated then
   if not is_selecting then cursor = settle_all() end
   if has_many and (is_selecting or cursor == '') then
---- @include lib/select_groups
+    --- @include bus/lib/select_groups
     cursor, others = select_groups(cursor)
   end
   if cursor ~= '' then
@@ -351,32 +412,55 @@ for name in string.gmatch(group_names, '[^ ]+') do
   local settings, want, route_limits = get_group_settings(name), next_limits()
   if settings then
     if prefetches then settings.visibility = settings.visibility + PREFETCH_MS end
-    groups[#groups + 1] = { name = name, settings = settings, stale = true, left = tonumber(want or WANT_MAX),
-      has_room = want ~= '0', route_limits = route_limits or '' }
+    groups[#groups + 1] = {
+      name = name,
+      settings = settings,
+      stale = true,
+      left = tonumber(want or WANT_MAX),
+      has_room = want ~= '0',
+      route_limits = route_limits or '',
+    }
   else
     missing[#missing + 1] = name
   end
 end
 if not repeated then
-  local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%d', now), consumer)
+  local new =
+    redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%d', now), consumer)
   if new == 1 or joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
-    for _, group in ipairs(groups) do get_redelivery().release(group.name) end
+    for _, group in ipairs(groups) do
+      get_redelivery().release(group.name)
+    end
   end
   if prefetches and left == 0 and groups[1] then -- a heartbeat, or the consumer leaves and wakes those who wait
-    redis.call('HSETNX', KEYS[1] .. 'bus:consumers:' .. groups[1].name, consumer, string.format('%.0f', now))
+    redis.call(
+      'HSETNX',
+      KEYS[1] .. 'bus:consumers:' .. groups[1].name,
+      consumer,
+      string.format('%.0f', now)
+    )
     if joins then add_markers(groups[1].name, WANT_MAX) end
   end
   local announcements = left > 0 and redis.call('HKEYS', KEYS[1] .. 'bus:announcements') or {}
   if announcements[1] then
---- @include lib/announcement
-    others.more = not continue_announcement(announcements[1]) or #announcements > 1 or has_many or others.more
+    --- @include bus/lib/announcement
+    others.more = not continue_announcement(announcements[1])
+      or #announcements > 1
+      or has_many
+      or others.more
     budget = math.max(budget, 100) -- its own messages do not wait for that
   end
   receive_all(groups)
   if interrupt == '1' then add_expiring_marker('|' .. consumer) end
   if #receipts > 1 then
-    redis.call('SET', KEYS[1] .. 'bus:last-receive:' .. consumer, table.concat(receipts, '\n'), 'PX', REMEMBERED_MS)
+    redis.call(
+      'SET',
+      KEYS[1] .. 'bus:last-receive:' .. consumer,
+      table.concat(receipts, '\n'),
+      'PX',
+      REMEMBERED_MS
+    )
   end
   write_channels()
   write_counters()

@@ -18,8 +18,8 @@ Other consumers are not kept from receiving: this is for those that need to be a
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/acknowledge
-local group, consumer, lease_ms = ARGV[1], ARGV[2], tonumber(ARGV[3])
+--- @include bus/lib/acknowledge
+local group, consumer, lease_ms = ARG.group, ARG.consumer, tonumber(ARG.lease_ms)
 local key, HELD_MAX = KEYS[1] .. 'bus:exclusive-consumer:' .. group, 1000
 local holder = redis.call('GET', key)
 if holder and holder ~= consumer then return { holder } end
@@ -37,8 +37,10 @@ local function is_elsewhere(stream, id, due)
 end
 
 local unread_key, held, later = KEYS[1] .. 'bus:unread-index:' .. group, nil, {}
-local announced = {} -- channels whose groups may not know of a message yet, see lib/announcement
-for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do announced[string.match(name, '^.?([^ ]*)')] = true end
+local announced = {} -- channels whose groups may not know of a message yet, see bus/lib/announcement
+for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:announcements')) do
+  announced[string.match(name, '^.?([^ ]*)')] = true
+end
 local function status_of(channel)
   local unread = redis.call('ZMSCORE', unread_key, 'c' .. channel, 'n' .. channel, 'l' .. channel)
   if announced[channel] or unread[1] or unread[2] or unread[3] then return 1 end
@@ -46,12 +48,16 @@ local function status_of(channel)
     held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, HELD_MAX - 1, 'WITHSCORES')
     for i = 1, #held < 2 * HELD_MAX and #held or 0, 2 do
       local stream, name, id = string.match(held[i], '^(.([^ ]*)) (.+)$')
-      if name and not later[name] then later[name] = is_elsewhere(stream, id, tonumber(held[i + 1])) end
+      if name and not later[name] then
+        later[name] = is_elsewhere(stream, id, tonumber(held[i + 1]))
+      end
     end
   end
   return (later[channel] or #held == 2 * HELD_MAX) and 2 or 0
 end
 
 local reply = { '' }
-for i = 4, #ARGV do reply[#reply + 1] = status_of(ARGV[i]) end
+for i = 4, #ARGV do
+  reply[#reply + 1] = status_of(ARGV[i])
+end
 return reply

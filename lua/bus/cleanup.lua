@@ -24,20 +24,20 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/epoch
 --- @include lib/leader_event
 --- @include lib/pages
---- @include lib/channel
---- @include lib/group
---- @include lib/match_groups
---- @include lib/remove_group
---- @include lib/detach_group
-local refused = stale_epoch_error(ARGV[1])
+--- @include bus/lib/channel
+--- @include bus/lib/group
+--- @include bus/lib/match_groups
+--- @include bus/lib/remove_group
+--- @include bus/lib/detach_group
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
-local limit, is_first = tonumber(ARGV[3]), true -- is_first: this call has not read a channel yet
+local limit, is_first = tonumber(ARG.limit), true -- is_first: this call has not read a channel yet
 local work = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped, removed_consumers, deleted_channels = {}, 0, 0
 local last_calls = {}
-local phase, state = string.sub(ARGV[2], 1, 1), read_cursor(string.match(ARGV[2], '{.*'))
+local phase, state = string.sub(ARG.cursor, 1, 1), read_cursor(string.match(ARG.cursor, '{.*'))
 
 local function is_alive(consumer)
   last_calls[consumer] = last_calls[consumer]
@@ -49,7 +49,11 @@ end
 local function has_consumer(group)
   local key, has_live = KEYS[1] .. 'bus:consumers:' .. group, false
   for _, consumer in ipairs(redis.call('HKEYS', key)) do
-    if is_alive(consumer) then has_live = true else redis.call('HDEL', key, consumer) end
+    if is_alive(consumer) then
+      has_live = true
+    else
+      redis.call('HDEL', key, consumer)
+    end
     budget = budget - 1
   end
   return has_live
@@ -61,7 +65,11 @@ local function check_group(group)
   budget = budget - 6
   local figures_key = KEYS[1] .. 'bus:g:' .. group
   local seen_ms = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
-  local has_messages = redis.call('EXISTS', KEYS[1] .. 'bus:unread-index:' .. group, KEYS[1] .. 'bus:in-flight:' .. group) > 0
+  local has_messages = redis.call(
+    'EXISTS',
+    KEYS[1] .. 'bus:unread-index:' .. group,
+    KEYS[1] .. 'bus:in-flight:' .. group
+  ) > 0
   if not seen_ms or has_consumer(group) or not (settings.ephemeral or has_messages) then
     redis.call('HSET', figures_key, 'seen', string.format('%.0f', now))
   elseif settings.ephemeral then
@@ -76,14 +84,22 @@ local function remove_dead_consumers(group, stream)
   local consumers = redis.pcall('XINFO', 'CONSUMERS', key, group)
   for _, fields in ipairs(consumers.err and {} or consumers) do
     local facts = {}
-    for i = 1, #fields, 2 do facts[fields[i]] = fields[i + 1] end
+    for i = 1, #fields, 2 do
+      facts[fields[i]] = fields[i + 1]
+    end
     local name = facts.name
     budget = budget - 2
     if name and name ~= '-' and not is_alive(name) then
       if tonumber(facts.pending) > 0 then
         for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
           budget = budget - 1
-          redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', '0', stream .. ' ' .. pending_entry[1])
+          redis.call(
+            'ZADD',
+            KEYS[1] .. 'bus:in-flight:' .. group,
+            'XX',
+            '0',
+            stream .. ' ' .. pending_entry[1]
+          )
         end
         add_markers(group, 1)
       else
@@ -96,10 +112,18 @@ end
 
 local function delete_channel(channel)
   for lane in string.gmatch('cnl', '.') do
-    redis.call('UNLINK', KEYS[1] .. 'bus:s:' .. lane .. channel.name, KEYS[1] .. 'bus:space:' .. lane .. channel.name)
+    redis.call(
+      'UNLINK',
+      KEYS[1] .. 'bus:s:' .. lane .. channel.name,
+      KEYS[1] .. 'bus:space:' .. lane .. channel.name
+    )
   end
-  redis.call('UNLINK', KEYS[1] .. 'bus:ch:' .. channel.name, KEYS[1] .. 'bus:channel-groups:' .. channel.name,
-    KEYS[1] .. 'bus:pending-acks:' .. channel.name)
+  redis.call(
+    'UNLINK',
+    KEYS[1] .. 'bus:ch:' .. channel.name,
+    KEYS[1] .. 'bus:channel-groups:' .. channel.name,
+    KEYS[1] .. 'bus:pending-acks:' .. channel.name
+  )
   redis.call('ZREM', KEYS[1] .. 'bus:channels', channel.name)
   channels[channel.name] = nil
   deleted_channels = deleted_channels + 1
@@ -136,15 +160,25 @@ local function clean_up_channel(name, progress)
   budget = budget - 10
   local session = string.sub(name, 1, 1) == '~'
   local empty = count_entries(channel) == 0
-  if empty and channel.b > 0 then channel.b, channel.freed = 0, true end
-  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then delete_channel(channel) end
+  if empty and channel.b > 0 then
+    channel.b, channel.freed = 0, true
+  end
+  if not session and (staying == 0 or empty and now - tonumber(used_ms) > FORGET_MS) then
+    delete_channel(channel)
+  end
 end
 
 -- A scan of all channels that begins after a group was removed finds all of its messages.
 local function mark_walked(removed_groups)
-  for i = 2, #removed_groups, 2 do removed_groups[i] = string.match(removed_groups[i], '^%S*') .. ' walked' end
+  for i = 2, #removed_groups, 2 do
+    removed_groups[i] = string.match(removed_groups[i], '^%S*') .. ' walked'
+  end
   for i = 1, #removed_groups, 2000 do
-    redis.call('HSET', KEYS[1] .. 'bus:removed-groups', unpack(removed_groups, i, math.min(i + 1999, #removed_groups)))
+    redis.call(
+      'HSET',
+      KEYS[1] .. 'bus:removed-groups',
+      unpack(removed_groups, i, math.min(i + 1999, #removed_groups))
+    )
   end
   budget = budget - #removed_groups / 2
 end
@@ -156,27 +190,51 @@ local function finish_removals(removed_groups)
       if budget <= 0 then return 'e' end
       budget = budget - 10
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
-      add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'bus-group-dropped', group, why .. ' ' .. count)
-      if why == 'abandoned' then redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event bus-group-abandoned', 1) end
-      dropped[#dropped + 1], dropped[#dropped + 2], dropped[#dropped + 3] = group, why, tonumber(count)
-      redis.call('UNLINK', KEYS[1] .. 'bus:g:' .. group, KEYS[1] .. 'bus:unread-index:' .. group,
+      add_leader_event(
+        ARG.epoch ~= '' and ARG.epoch or '0',
+        'bus-group-dropped',
+        group,
+        why .. ' ' .. count
+      )
+      if why == 'abandoned' then
+        redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event bus-group-abandoned', 1)
+      end
+      dropped[#dropped + 1], dropped[#dropped + 2], dropped[#dropped + 3] =
+        group, why, tonumber(count)
+      redis.call(
+        'UNLINK',
+        KEYS[1] .. 'bus:g:' .. group,
+        KEYS[1] .. 'bus:unread-index:' .. group,
         KEYS[1] .. 'bus:in-flight:' .. group,
-        KEYS[1] .. 'bus:marker:' .. group, KEYS[1] .. 'bus:consumers:' .. group)
+        KEYS[1] .. 'bus:marker:' .. group,
+        KEYS[1] .. 'bus:consumers:' .. group
+      )
       redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)
     end
   end
-  redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'bus:consumer-heartbeats', '-inf', string.format('%.0f', now - FORGET_MS))
+  redis.call(
+    'ZREMRANGEBYSCORE',
+    KEYS[1] .. 'bus:consumer-heartbeats',
+    '-inf',
+    string.format('%.0f', now - FORGET_MS)
+  )
   return ''
 end
 
 local cursor = 'e' -- the phases: g groups, c channels, e the end
-if ARGV[2] == 'c0' then mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
+if ARG.cursor == 'c0' then mark_walked(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
 if phase == 'c' then
-  if scan_members('ZSCAN', KEYS[1] .. 'bus:channels', state, clean_up_channel) then cursor = 'c' .. cjson.encode(state) end
+  if scan_members('ZSCAN', KEYS[1] .. 'bus:channels', state, clean_up_channel) then
+    cursor = 'c' .. cjson.encode(state)
+  end
 elseif phase ~= 'e' then
-  cursor = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, check_group) and 'g' .. cjson.encode(state) or 'c0'
+  cursor = scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, check_group)
+      and 'g' .. cjson.encode(state)
+    or 'c0'
 end
 write_channels()
 write_counters()
-if cursor == 'e' then cursor = finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups')) end
+if cursor == 'e' then
+  cursor = finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups'))
+end
 return { cursor, dropped, limit - work.left, removed_consumers, deleted_channels }

@@ -3,9 +3,11 @@ bus/expire_nonces: lets the nonces of what listeners have published expire in fi
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         up to 500 owners, see lib/publish_deduplication
+ARGV[1...]         up to 500 owners, see bus/lib/publish_deduplication
 
 Returns  1
 ]]
-for _, owner in ipairs(ARGV) do redis.call('PEXPIRE', KEYS[1] .. 'bus:listener-nonces:' .. owner, 300000) end
+for _, owner in ipairs(ARGV) do
+  redis.call('PEXPIRE', KEYS[1] .. 'bus:listener-nonces:' .. owner, 300000)
+end
 return 1

@@ -16,6 +16,12 @@ takes a message away from that consumer.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 local moment = string.format('%.0f', now)
-redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', moment, ARGV[1])
-redis.call('SET', KEYS[1] .. 'bus:consumer-extended:' .. ARGV[1], moment .. ' ' .. ARGV[3], 'PX', ARGV[2])
+redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', moment, ARG.consumer)
+redis.call(
+  'SET',
+  KEYS[1] .. 'bus:consumer-extended:' .. ARG.consumer,
+  moment .. ' ' .. ARG.hold_ms,
+  'PX',
+  ARG.keep_ms
+)
 return 1

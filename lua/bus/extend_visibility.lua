@@ -13,8 +13,8 @@ Returns  how many were extended; the others were delivered to another consumer, 
 ]]
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/acknowledge
-local consumer, held, at = ARGV[1], 0, 3
+--- @include bus/lib/acknowledge
+local consumer, held, at = ARG.consumer, 0, 3
 
 local function extend(group, stream, id, moment)
   local pending_entry = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)[1]
@@ -27,7 +27,8 @@ redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', n
 while at <= #ARGV do
   local group, stream, amount = ARGV[at], ARGV[at + 1], tonumber(ARGV[at + 2])
   local settings = get_group_settings(group)
-  local moment = settings and string.format('%.0f', now + math.max(settings.visibility, tonumber(ARGV[2])))
+  local moment = settings
+    and string.format('%.0f', now + math.max(settings.visibility, tonumber(ARG.hold_ms)))
   for i = at + 3, at + 2 + amount do
     if settings then held = held + extend(group, stream, ARGV[i], moment) end
   end

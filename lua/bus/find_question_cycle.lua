@@ -23,9 +23,9 @@ for at = 2, #ARGV do
   if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
   redis.call('PEXPIRE', key, KEPT_MS)
 end
-if ARGV[1] == '0' then return { moment, {} } end
+if ARG.since_ms == '0' then return { moment, {} } end
 local mine = cjson.decode(ARGV[2])
-local fresh = string.format('%.0f', math.max(tonumber(ARGV[1]), now - FRESH_MS))
+local fresh = string.format('%.0f', math.max(tonumber(ARG.since_ms), now - FRESH_MS))
 local waits, stuck, holders = { mine }, { [mine.id] = true }, {}
 
 -- Returns a stored wait if its resource delays questions of this kind; fails for what coordq did not write.
@@ -45,12 +45,16 @@ local function holders_of(name, kind)
   found = {}
   holders[name .. ' ' .. kind] = found
   if left == 0 then return found end
-  for _, text in ipairs(redis.call('ZRANGEBYSCORE', prefix .. name, fresh, '+inf', 'LIMIT', 0, left)) do
+  for _, text in
+    ipairs(redis.call('ZRANGEBYSCORE', prefix .. name, fresh, '+inf', 'LIMIT', 0, left))
+  do
     left = left - 1
     local readable, wait = pcall(read_holder, text, kind)
     if readable and wait then
       found[#found + 1] = wait
-      if not stuck[wait.id] then waits[#waits + 1], stuck[wait.id] = wait, true end
+      if not stuck[wait.id] then
+        waits[#waits + 1], stuck[wait.id] = wait, true
+      end
     end
   end
   return found
@@ -60,20 +64,26 @@ end
 local function is_exhausted(list)
   local runs, amount = {}, 0
   for _, wait in ipairs(list) do
-    if stuck[wait.id] and not runs[wait.run] then runs[wait.run], amount = true, amount + 1 end
+    if stuck[wait.id] and not runs[wait.run] then
+      runs[wait.run], amount = true, amount + 1
+    end
     if amount >= wait.limit then return true end
   end
   return false
 end
 
 for _, wait in ipairs(waits) do -- grows meanwhile
-  for _, name in ipairs(wait.needs) do holders_of(name, wait.kind) end
+  for _, name in ipairs(wait.needs) do
+    holders_of(name, wait.kind)
+  end
 end
 
 -- All count as stuck at first. A wait that needs no exhausted resource will end, which may free others.
 repeat
   local changed = false
-  for _, list in pairs(holders) do list.exhausted = nil end
+  for _, list in pairs(holders) do
+    list.exhausted = nil
+  end
   for at = #waits, 1, -1 do
     local wait, blocked = waits[at], false
     for _, name in ipairs(wait.needs) do
@@ -81,9 +91,11 @@ repeat
       if list.exhausted == nil then list.exhausted = is_exhausted(list) end
       blocked = blocked or list.exhausted
     end
-    if stuck[wait.id] and not blocked then stuck[wait.id], changed = false, true end
+    if stuck[wait.id] and not blocked then
+      stuck[wait.id], changed = false, true
+    end
   end
-  if not stuck[mine.id] then return { ARGV[1], {} } end
+  if not stuck[mine.id] then return { ARG.since_ms, {} } end
 until not changed
 
 -- The shortest way back. There is none for a wait that is only behind a cycle of others.
@@ -95,16 +107,20 @@ for _, wait in ipairs(reached) do -- grows meanwhile
       table.insert(cycle, 1, step.agent)
       step = step.asker
     end
-    for at = 2, #ARGV do redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at]) end
+    for at = 2, #ARGV do
+      redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at])
+    end
     redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock questions', 1)
-    return { ARGV[1], cycle }
+    return { ARG.since_ms, cycle }
   end
   for _, name in ipairs(wait.needs) do
     local list = holders_of(name, wait.kind)
     for _, holder in ipairs(list.exhausted and list or {}) do
-      if stuck[holder.id] then reached[#reached + 1], holder.asker = holder, wait end
+      if stuck[holder.id] then
+        reached[#reached + 1], holder.asker = holder, wait
+      end
     end
     list.exhausted = false -- visited
   end
 end
-return { ARGV[1], {} }
+return { ARG.since_ms, {} }

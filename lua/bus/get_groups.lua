@@ -7,26 +7,32 @@ ARGV[1]  group     one group; "" for all
 ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
 
 Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms, ...}}, ...}}
-         settings  see lib/group
+         settings  see bus/lib/group
          streams   how many have something unread
          held      messages that its consumers hold, or that were returned and wait
 ]]
 --- @include lib/pages
-local state, found = read_cursor(ARGV[2]), {}
+local state, found = read_cursor(ARG.cursor), {}
 
 local function describe(group)
   local settings, consumers = redis.call('HGET', KEYS[1] .. 'bus:groups', group), {}
   if not settings then return end
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     consumers[#consumers + 1] = consumer
-    consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or '0'
+    consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
+      or '0'
   end
   budget = budget - 8 - #consumers / 2
-  found[#found + 1] = { group, settings, redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
-    redis.call('ZCARD', KEYS[1] .. 'bus:in-flight:' .. group), redis.call('HGETALL', KEYS[1] .. 'bus:g:' .. group),
-    consumers }
+  found[#found + 1] = {
+    group,
+    settings,
+    redis.call('ZCARD', KEYS[1] .. 'bus:unread-index:' .. group),
+    redis.call('ZCARD', KEYS[1] .. 'bus:in-flight:' .. group),
+    redis.call('HGETALL', KEYS[1] .. 'bus:g:' .. group),
+    consumers,
+  }
 end
 
-if ARGV[1] ~= '' then describe(ARGV[1]) end
-local stopped = ARGV[1] == '' and scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, describe)
+if ARG.group ~= '' then describe(ARG.group) end
+local stopped = ARG.group == '' and scan_members('HSCAN', KEYS[1] .. 'bus:groups', state, describe)
 return { stopped and cjson.encode(state) or '', found }

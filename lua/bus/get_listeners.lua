@@ -6,19 +6,23 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  group     its name
 ARGV[2]  left      1: also versions without a live worker that may be restarting
 
-Returns  {text, ...}: settings and listeners of each version, see lib/group_versions; the live ones first
+Returns  {text, ...}: settings and listeners of each version, see bus/lib/group_versions; the live ones first
 
 If no lease is left, not even that of the worker that asks, Redis was away: all versions count that have not left.
 ]]
 --- @include lib/clock
---- @include lib/group_versions
+--- @include bus/lib/group_versions
 local live, silent, restarting = {}, {}, {}
-for _, version in ipairs(read_versions(ARGV[1])) do
-  local list = version.live and live or ARGV[2] == '1' and version.kept and restarting or not version.left and silent
+for _, version in ipairs(read_versions(ARG.group)) do
+  local list = version.live and live
+    or ARG.left == '1' and version.kept and restarting
+    or not version.left and silent
   if list and has_listeners(version.text) then table.insert(list, version.text) end
 end
 local found = #live > 0 and live or silent
 table.sort(found)
 table.sort(restarting)
-for _, text in ipairs(restarting) do table.insert(found, text) end
+for _, text in ipairs(restarting) do
+  table.insert(found, text)
+end
 return found

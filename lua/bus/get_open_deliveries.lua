@@ -3,28 +3,33 @@ bus/get_open_deliveries: says which of some groups are not done with an entry.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  stream    <lane><channel>, see lib/channel
+ARGV[1]  stream    <lane><channel>, see bus/lib/channel
 ARGV[2]  entry     its id in the stream
 ARGV[3...]         up to 100 groups
 
 Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
 ]]
---- @include lib/group
---- @include lib/listener_delivery
---- @include lib/unread_groups
-local key, id, reply, unread = KEYS[1] .. 'bus:s:' .. ARGV[1], ARGV[2], {}, {}
+--- @include bus/lib/group
+--- @include bus/lib/listener_delivery
+--- @include bus/lib/unread_groups
+local key, id, reply, unread = KEYS[1] .. 'bus:s:' .. ARG.stream, ARG.entry, {}, {}
 if not redis.call('XRANGE', key, id, id)[1] then return reply end
-for _, group in ipairs(unread_groups(key, id)) do unread[group] = true end
+for _, group in ipairs(unread_groups(key, id)) do
+  unread[group] = true
+end
 for i = 3, #ARGV do
   local group, consumer = ARGV[i], ''
   local pending = not unread[group] and redis.pcall('XPENDING', key, group, id, id, 1)[1]
   if pending and pending[2] ~= '-' then
-    local due = redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, ARGV[1] .. ' ' .. id)
+    local due = redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, ARG.stream .. ' ' .. id)
     local settings = get_group_settings(group)
-    if tonumber(due or 0) > now or settings and extended_until(pending[2], settings) > now then consumer = pending[2] end
+    if tonumber(due or 0) > now or settings and extended_until(pending[2], settings) > now then
+      consumer = pending[2]
+    end
   end
   if pending or unread[group] then
-    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = group, consumer, pending and pending[4] or 0
+    reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] =
+      group, consumer, pending and pending[4] or 0
   end
 end
 return reply

@@ -16,27 +16,47 @@ Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, ma
 Capacities are those that apply to the next message, even if the channel has not been brought up to date.
 ]]
 --- @include lib/clock
---- @include lib/channel
+--- @include bus/lib/channel
 local index_ranges = {}
---- @include lib/find_patterns
+--- @include bus/lib/find_patterns
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 
 local function describe(name, used)
   local channel, counts = load_channel(name), {}
-  if channel.v ~= version and string.sub(name, 1, 1) ~= '~' then channel.max, channel.bytes = capacity_of(name) end
-  for lane in string.gmatch('cnl', '.') do counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) end
+  if channel.v ~= version and string.sub(name, 1, 1) ~= '~' then
+    channel.max, channel.bytes = capacity_of(name)
+  end
+  for lane in string.gmatch('cnl', '.') do
+    counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name)
+  end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
   budget = budget - 15 - #groups / 4
-  return { name, used, counts.c, counts.n, counts.l, channel.b, channel.max, channel.bytes, channel.published,
-    channel.removed, groups, math.max(channel.c, channel.n, channel.l) }
+  return {
+    name,
+    used,
+    counts.c,
+    counts.n,
+    counts.l,
+    channel.b,
+    channel.max,
+    channel.bytes,
+    channel.published,
+    channel.removed,
+    groups,
+    math.max(channel.c, channel.n, channel.l),
+  }
 end
 
 -- the cursor is the names that are left, so a channel that is published to meanwhile is listed once
-local found, key, names = {}, KEYS[1] .. 'bus:channels', ARGV[4] ~= '' and ARGV[4] or ARGV[1]
-if names == '' then names = table.concat(redis.call('ZREVRANGE', key, ARGV[2], ARGV[2] + ARGV[3] - 1), ' ') end
+local found, key, names =
+  {}, KEYS[1] .. 'bus:channels', ARG.cursor ~= '' and ARG.cursor or ARG.names
+if names == '' then
+  names = table.concat(redis.call('ZREVRANGE', key, ARG.offset, ARG.offset + ARG.limit - 1), ' ')
+end
 for at, name in string.gmatch(names, '()([^ ]+)') do
   if budget <= 0 then return { string.sub(names, at), found } end
-  local used = redis.call('ZSCORE', key, name) or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 and '0'
+  local used = redis.call('ZSCORE', key, name)
+    or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 and '0'
   if used then found[#found + 1] = describe(name, used) end
 end
 return { '', found }

@@ -7,8 +7,8 @@ ARGV[1]  before    the last id of the page before, "+" to begin
 ARGV[2]  limit     how many, 1 to 500
 ARGV[3]  cursor    see lib/pages
 
-Returns  {cursor, {{id, {field, value, ...}}, ...}}: fields see lib/dead_letter_message
+Returns  {cursor, {{id, {field, value, ...}}, ...}}: fields see bus/lib/dead_letter_message
 ]]
 --- @include lib/pages
-local from = ARGV[1] == '+' and '+' or '(' .. ARGV[1]
-return { read_entries('XREVRANGE', KEYS[1] .. 'bus:dead', ARGV[3], from, ARGV[2]) }
+local from = ARG.before == '+' and '+' or '(' .. ARG.before
+return { read_entries('XREVRANGE', KEYS[1] .. 'bus:dead', ARG.cursor, from, ARG.limit) }

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that begins
                    with ! is remembered for five minutes, for callers that may repeat it much later;
-                   "!<message id>:<channel> <owner>" for longer, see lib/publish_deduplication
+                   "!<message id>:<channel> <owner>" for longer, see bus/lib/publish_deduplication
 ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
 ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
@@ -23,41 +23,46 @@ to 110 %; a single message always fits into an empty channel. After the first th
 batch is taken, nor of a later batch for that channel and lane. wait: a token in bus:space:<lane><channel> says when
 there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
 loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
-Groups that are gone keep no channel full: see lib/drop_inactive_groups.
+Groups that are gone keep no channel full: see bus/lib/drop_inactive_groups.
 
-A message is stored for all its groups in one call. If they are many, further calls tell them: see lib/announcement.
+A message is stored for all its groups in one call. If they are many, further calls tell them: see bus/lib/announcement.
 ]]
 --- @include lib/layout
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
---- @include lib/match_groups
---- @include lib/delivery_log
---- @include lib/dead_letter_message
-local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and '300000' or '60000'
+--- @include bus/lib/channel
+--- @include bus/lib/group
+--- @include bus/lib/match_groups
+--- @include bus/lib/delivery_log
+--- @include bus/lib/dead_letter_message
+local REMEMBERED_MS = string.sub(ARG.nonce, 1, 1) == '!' and '300000' or '60000'
 local position, announcement = string.match(table.remove(ARGV), '^([^\n]*)\n?(.*)$')
 if announcement ~= '' then
   redis.call('PERSIST', KEYS[1] .. 'bus:channels') -- first, as Redis allows it at maxmemory: the messages are stored
---- @include lib/announcement
+  --- @include bus/lib/announcement
   return { continue_announcement(announcement) and position or position .. '\n' .. announcement, {} }
 end
 -- the batch at which this call begins, how many of its messages were taken before, + if the last call has only prepared
 -- its channel, and the streams that were full
 local at, done, prepared, were_full = string.match(position, '^(%d*) ?(%d*)(%+?)(.*)$')
 at, done = tonumber(at) or 3, tonumber(done) or 0
-local nonce = at + done == 3 and ARGV[1] or at .. ':' .. done .. ':' .. ARGV[1]
+local nonce = at + done == 3 and ARG.nonce or at .. ':' .. done .. ':' .. ARG.nonce
 local message_id, owner = string.match(nonce, '^!(%w+):%S+ (%S+)$')
 local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. nonce)
 local save_nonce = nil
 if owner then
---- @include lib/publish_deduplication
-  previous, save_nonce = previous or redis.call('HGET', nonces_key(owner), 'm:' .. message_id), save_handler_nonce
+  --- @include bus/lib/publish_deduplication
+  previous, save_nonce =
+    previous or redis.call('HGET', nonces_key(owner), 'm:' .. message_id), save_handler_nonce
 end
-if previous then return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } } end
+if previous then
+  return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } }
+end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local mode, full, paused, only_prepared, WHOLE_BUDGET = ARGV[2], {}, false, false, budget
+local mode, full, paused, only_prepared, WHOLE_BUDGET = ARG.mode, {}, false, false, budget
 local used_channels, moment = {}, now_text -- channels, and when
-for stream in string.gmatch(were_full, '[^ ]+') do full[stream] = true end
+for stream in string.gmatch(were_full, '[^ ]+') do
+  full[stream] = true
+end
 
 -- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
 -- Returns false if the next call must go on with that.
@@ -68,9 +73,12 @@ local function load_groups(channel)
   local names, count, active = {}, 0, 0
   for group, status in pairs(channel.group_states) do
     count = count + 1
-    if status == '+' then active, names[active + 1] = active + 1, group end
+    if status == '+' then
+      active, names[active + 1] = active + 1, group
+    end
   end
-  channel.group_count, channel.active_groups, channel.group_names = count, active, table.concat(names, ',')
+  channel.group_count, channel.active_groups, channel.group_names =
+    count, active, table.concat(names, ',')
   channel.entries = count_entries(channel)
   if channel.entries == 0 then channel.b = 0 end
   return true
@@ -82,7 +90,9 @@ local function announce(channel, stream, added)
     if announcement == '' then announcement = stream .. ' ' .. added[1] end
     return redis.call('HSET', KEYS[1] .. 'bus:announcements', announcement, '0')
   end
-  for group in pairs(channel.group_states) do mark_unread(group, stream, #added) end
+  for group in pairs(channel.group_states) do
+    mark_unread(group, stream, #added)
+  end
 end
 
 local function has_room(channel, lane, size)
@@ -93,7 +103,7 @@ end
 
 local function make_room(channel, lane, size)
   if mode ~= 'shed' or lane == 'l' then return false end
---- @include lib/evict_messages
+  --- @include bus/lib/evict_messages
   local found = evict_low(channel, lane, size, has_room)
   paused = found == nil
   return found
@@ -102,19 +112,25 @@ end
 -- Adds messages from `at` on until one finds no room; returns their ids.
 local function append(channel, lane, at, amount)
   local key, added, call = KEYS[1] .. 'bus:s:' .. lane .. channel.name, {}, redis.call
-  local entries_max, bytes_max = channel.max * capacity_share(lane), channel.bytes * capacity_share(lane)
-  if mode == 'loop' then entries_max, bytes_max = entries_max + 10000, bytes_max + 33554432 end
+  local entries_max, bytes_max =
+    channel.max * capacity_share(lane), channel.bytes * capacity_share(lane)
+  if mode == 'loop' then
+    entries_max, bytes_max = entries_max + 10000, bytes_max + 33554432
+  end
   for i = 1, amount do
     local expires, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
     local size = #header + #body + ENTRY_BYTES - (expires == '' and 1 or 0)
     local fits = channel.entries + 1 <= entries_max and channel.b + size <= bytes_max
-    if not fits and not has_room(channel, lane, size) and not make_room(channel, lane, size) then break end
+    if not fits and not has_room(channel, lane, size) and not make_room(channel, lane, size) then
+      break
+    end
     if expires == '' then
       added[i] = call('XADD', key, '*', 'm', header)
     elseif expires == '0' then
       added[i] = call('XADD', key, '*', 'h', header, 'b', body)
     else
-      added[i] = call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%d', now + expires))
+      added[i] =
+        call('XADD', key, '*', 'h', header, 'b', body, 'x', string.format('%d', now + expires))
       channel.largest = math.max(channel.largest, 16384) -- each may become a dead letter
     end
     channel.entries, channel.b = channel.entries + 1, channel.b + size
@@ -134,11 +150,15 @@ local function publish_batch(name, lane, at, amount)
   local added = append(channel, lane, at, amount)
   if #added < amount and not paused then
     full[stream] = true
-    if mode == 'wait' or mode == 'loop' then redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment) end
+    if mode == 'wait' or mode == 'loop' then
+      redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment)
+    end
   end
   if #added > 0 then
     local headers = {}
-    for i = 1, #added do headers[i] = ARGV[at + 3 * i - 2] end
+    for i = 1, #added do
+      headers[i] = ARGV[at + 3 * i - 2]
+    end
     log_deliveries('published', stream, channel.group_names, added, headers)
     set_pending_acks(channel, lane, added, channel.group_count)
     channel.published, channel.filled = channel.published + #added, true
@@ -146,7 +166,7 @@ local function publish_batch(name, lane, at, amount)
     used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
   end
   if #added == amount or paused then return channel.active_groups, #added end
---- @include lib/drop_inactive_groups
+  --- @include bus/lib/drop_inactive_groups
   if not drop_inactive_groups(channel) then return channel.active_groups, #added end
   channel.group_states, full[stream], paused = nil, nil, budget <= 0
   if paused then return channel.active_groups, #added end
@@ -183,7 +203,9 @@ while at <= #ARGV and budget > 0 and announcement == '' do
   at, done = at + 3 + 3 * amount, 0
 end
 local cursor = at <= #ARGV and at .. ' ' .. done .. (only_prepared and '+' or '') or ''
-for stream in pairs(cursor ~= '' and full or {}) do cursor = cursor .. ' ' .. stream end
+for stream in pairs(cursor ~= '' and full or {}) do
+  cursor = cursor .. ' ' .. stream
+end
 if announcement ~= '' then cursor = cursor .. '\n' .. announcement end
 if #used_channels > 0 then redis.call('ZADD', KEYS[1] .. 'bus:channels', unpack(used_channels)) end
 write_channels()

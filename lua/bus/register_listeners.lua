@@ -7,10 +7,10 @@ ARGV[1]  action    join | renew | leave | quit: leave, and nobody waits for a re
 ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
-ARGV[5]  text      settings and listeners, see lib/group_versions
+ARGV[5]  text      settings and listeners, see bus/lib/group_versions
 ARGV[6...]         for a subscription that joins: the positions of the settings that it names, from 1
 
-Returns  the max_deliveries that was named for the group itself (see lib/save_group); 0 without one, and for leave and quit
+Returns  the max_deliveries that was named for the group itself (see bus/lib/save_group); 0 without one, and for leave and quit
 
 The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
 that was named for the group.
@@ -25,19 +25,21 @@ bring a deleted group back by a renewal. It is removed when its lease has ended,
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/group
---- @include lib/group_versions
---- @include lib/save_group
+--- @include bus/lib/group
+--- @include bus/lib/group_versions
+--- @include bus/lib/save_group
 local KEEP_MS, PAGE, LATE = 86400000, 100, '+'
-local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
-local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
-local is_subscription = not has_listeners(ARGV[5])
+local action, worker, group = ARG.action, ARG.worker, ARG.group
+local versions_key, members =
+  KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARG.version)
+local is_subscription = not has_listeners(ARG.text)
 
 local function add_member(name, for_ms)
   redis.call('ZADD', members, string.format('%.0f', now + for_ms), name)
   redis.call('ZREM', members, REPLACED)
   redis.call('PEXPIRE', members, KEEP_MS)
-  local expired = redis.call('ZRANGEBYSCORE', members, '-inf', string.format('%.0f', now), 'LIMIT', 0, PAGE)
+  local expired =
+    redis.call('ZRANGEBYSCORE', members, '-inf', string.format('%.0f', now), 'LIMIT', 0, PAGE)
   if #expired > 0 then redis.call('ZREM', members, unpack(expired)) end
 end
 
@@ -54,21 +56,29 @@ end
 -- Removes the other versions that have ended. Returns the texts of the rest, and whether any was removed.
 local function remove_ended()
   local versions, texts, removed = read_versions(group), {}, false
-  local in_time = action == 'renew' and tonumber(redis.call('ZSCORE', members, worker) or 0) > now + LEASE_MS / 2
+  local in_time = action == 'renew'
+    and tonumber(redis.call('ZSCORE', members, worker) or 0) > now + LEASE_MS / 2
   local all_left = action == 'join'
-  for _, version in ipairs(versions) do all_left = all_left and version.left end
+  for _, version in ipairs(versions) do
+    all_left = all_left and version.left
+  end
   for _, version in ipairs(versions) do
     local replaced = all_left and not (version.kept and has_listeners(version.text))
-    if version.id ~= ARGV[4] and (replaced or in_time and not version.kept) then
+    if version.id ~= ARG.version and (replaced or in_time and not version.kept) then
       redis.call('HDEL', versions_key, version.id)
       redis.call('UNLINK', members_key(group, version.id))
       removed = true
-    elseif version.id ~= ARGV[4] then
+    elseif version.id ~= ARG.version then
       if all_left then mark_replaced(version) end
       -- without its listeners, a version adds only its patterns
       texts[#texts + 1] = version.replaced and string.match(version.text, '^[^\n]*') or version.text
       if action == 'renew' and not in_time and not version.left then
-        redis.call('ZADD', members_key(group, version.id), string.format('%.0f', now + LEASE_MS / 2), LATE)
+        redis.call(
+          'ZADD',
+          members_key(group, version.id),
+          string.format('%.0f', now + LEASE_MS / 2),
+          LATE
+        )
       end
     end
   end
@@ -78,16 +88,23 @@ end
 -- Sets all numbers but the last, which follows from the patterns, to those of the group or those that are named.
 local function keep_settings(numbers)
   local FORM = '^(%d+) (%d+) (%d) (%d) (%d+) '
-  local own = { string.match(ARGV[5], FORM) }
+  local own = { string.match(ARG.text, FORM) }
   local kept = { string.match(redis.call('HGET', KEYS[1] .. 'bus:groups', group) or '', FORM) }
-  for at = 6, #ARGV do kept[tonumber(ARGV[at])] = false end
-  for at = 1, #own do numbers[at] = tonumber(kept[at] or own[at]) end
+  for at = 6, #ARGV do
+    kept[tonumber(ARGV[at])] = false
+  end
+  for at = 1, #own do
+    numbers[at] = tonumber(kept[at] or own[at])
+  end
 end
 
 -- Whether settings are within the bounds of ConsumerGroup. A damaged version must not make the whole group unreadable.
 local function is_valid(line)
   local DAY_MS, one = 86400000, parse_group_settings(line)
-  return one and one.visibility <= DAY_MS and one.deliveries <= 1000 and one.abandon <= 3650 * DAY_MS
+  return one
+    and one.visibility <= DAY_MS
+    and one.deliveries <= 1000
+    and one.abandon <= 3650 * DAY_MS
     and string.find(line .. ' ', '^%d+ %d+ [01] [01] %d+ [01] [%w _.*-]*$')
     and not string.find(line, ' ' .. string.rep('%S', 201))
 end
@@ -96,9 +113,13 @@ end
 local function replace_defaults(numbers, texts)
   local named = get_explicit_settings(group)
   for _, text in ipairs(texts) do
-    for at in string.gmatch(string.match(text, '\n(%d*)$') or '', '%d') do named[tonumber(at)] = nil end
+    for at in string.gmatch(string.match(text, '\n(%d*)$') or '', '%d') do
+      named[tonumber(at)] = nil
+    end
   end
-  for at, value in pairs(named) do numbers[at] = value end
+  for at, value in pairs(named) do
+    numbers[at] = value
+  end
 end
 
 -- Returns the settings that suit all versions, and whether they include events.
@@ -110,38 +131,51 @@ local function merge(texts)
     for word in string.gmatch(is_valid(line) and line or '', '[^ ]+') do
       at = at + 1
       if at <= #numbers then
-        if at == #numbers or has_listeners(text) then numbers[at] = math.max(numbers[at], tonumber(word) or 0) end
+        if at == #numbers or has_listeners(text) then
+          numbers[at] = math.max(numbers[at], tonumber(word) or 0)
+        end
       elseif not seen[word] then
         seen[word], patterns[#patterns + 1] = true, ' ' .. word
       end
     end
   end
-  if is_subscription then keep_settings(numbers) else replace_defaults(numbers, texts) end
-  return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns), numbers[6] == 1
+  if is_subscription then
+    keep_settings(numbers)
+  else
+    replace_defaults(numbers, texts)
+  end
+  return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns),
+    numbers[6] == 1
 end
 
 -- Whether the group is gone, or has lost a pattern of this worker.
 local function lacks_own_patterns()
   local settings = get_group_settings(group)
   if not settings then return true end
-  for pattern in string.gmatch(parse_group_settings(string.match(ARGV[5], '^[^\n]*')).patterns, ' [^ ]+') do
+  for pattern in
+    string.gmatch(parse_group_settings(string.match(ARG.text, '^[^\n]*')).patterns, ' [^ ]+')
+  do
     if not string.find(settings.patterns .. ' ', pattern .. ' ', 1, true) then return true end
   end
   return false
 end
 
 if action == 'leave' or action == 'quit' then
-  if redis.call('ZREM', members, worker) == 1 and action == 'leave' then add_member(LEFT, LEASE_MS) end
+  if redis.call('ZREM', members, worker) == 1 and action == 'leave' then
+    add_member(LEFT, LEASE_MS)
+  end
   return 0
 end
 if is_subscription and action == 'renew' and not get_group_settings(group) then return 0 end
-if #ARGV > 5 then save_explicit_settings(group, get_explicit_settings(group), ARGV[5], { unpack(ARGV, 6) }) end
+if #ARGV > 5 then
+  save_explicit_settings(group, get_explicit_settings(group), ARG.text, { unpack(ARGV, 6) })
+end
 local texts, removed = remove_ended()
 add_member(worker, LEASE_MS)
-local added = redis.call('HSET', versions_key, ARGV[4], ARGV[5]) == 1
+local added = redis.call('HSET', versions_key, ARG.version, ARG.text) == 1
 redis.call('PEXPIRE', versions_key, KEEP_MS)
 if action == 'join' or added or removed or lacks_own_patterns() then
-  texts[#texts + 1] = ARGV[5]
+  texts[#texts + 1] = ARG.text
   save_group(group, merge(texts))
 end
 return get_explicit_settings(group)[2] or 0

@@ -12,12 +12,14 @@ Returns  {group, ...}: the others, which need bus/register_listeners; that costs
 -- first, as Redis allows it at maxmemory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
---- @include lib/group_versions
+--- @include bus/lib/group_versions
 local others, moment = {}, string.format('%.0f', now + LEASE_MS)
 for at = 2, #ARGV, 2 do
   local group = ARGV[at]
-  if redis.call('HLEN', KEYS[1] .. 'bus:group-versions:' .. group) ~= 1
-    or redis.call('ZADD', members_key(group, ARGV[at + 1]), 'XX', 'CH', moment, ARGV[1]) == 0 then
+  if
+    redis.call('HLEN', KEYS[1] .. 'bus:group-versions:' .. group) ~= 1
+    or redis.call('ZADD', members_key(group, ARGV[at + 1]), 'XX', 'CH', moment, ARG.worker) == 0
+  then
     others[#others + 1] = group
   end
 end

@@ -19,12 +19,38 @@ Returns  1
 The client deletes what it has read; unread replies expire a minute after the last one.
 ]]
 local REMEMBERED_MS, REPLIES_MAX = 60000, 10000
-local nonce = 'reply:' .. ARGV[1] .. ':' .. ARGV[4]
-if not redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then return 1 end
-local key = KEYS[1] .. 'bus:replies:' .. ARGV[2]
-redis.call('XADD', key, 'MAXLEN', '~', REPLIES_MAX, '*', 'a', ARGV[3], 'n', ARGV[4], 'w', ARGV[5], 'f', ARGV[6], 'b',
-  ARGV[7], 'g', ARGV[8], 'd', ARGV[1], 'q', ARGV[9])
+local nonce = 'reply:' .. ARG.nonce .. ':' .. ARG.number
+if not redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
+  return 1
+end
+local key = KEYS[1] .. 'bus:replies:' .. ARG.asker
+redis.call(
+  'XADD',
+  key,
+  'MAXLEN',
+  '~',
+  REPLIES_MAX,
+  '*',
+  'a',
+  ARG.request,
+  'n',
+  ARG.number,
+  'w',
+  ARG.how,
+  'f',
+  ARG.sender,
+  'b',
+  ARG.body,
+  'g',
+  ARG.group,
+  'd',
+  ARG.nonce,
+  'q',
+  ARG.question
+)
 redis.call('PEXPIRE', key, REMEMBERED_MS)
-local turn_nonces = ARGV[5] == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARGV[10] -- see lib/session
-if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then redis.call('HSETNX', turn_nonces, '?' .. ARGV[3], 'failed') end
+local turn_nonces = ARG.how == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARG.session -- see sessions/lib/session
+if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then
+  redis.call('HSETNX', turn_nonces, '?' .. ARG.request, 'failed')
+end
 return 1

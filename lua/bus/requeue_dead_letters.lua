@@ -13,12 +13,12 @@ The letter of one group goes to the channel !<group>, so that no other group get
 here.
 ]]
 --- @include lib/clock
---- @include lib/channel
---- @include lib/group
---- @include lib/match_groups
---- @include lib/delivery_log
+--- @include bus/lib/channel
+--- @include bus/lib/group
+--- @include bus/lib/match_groups
+--- @include bus/lib/delivery_log
 local REMEMBERED_MS, at = 60000, tonumber(table.remove(ARGV)) or 2
-local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARGV[1]
+local nonce_key = KEYS[1] .. 'bus:call-nonce:' .. at .. ':' .. ARG.nonce
 local next_at, previous = string.match(redis.call('GET', nonce_key) or '', '^(%d*) (%d+)$')
 if previous then return { next_at, { tonumber(previous) } } end
 local version, requeued, first = redis.call('GET', KEYS[1] .. 'bus:version') or '0', 0, at
@@ -28,23 +28,39 @@ local function requeue(id)
   local entry = redis.call('XRANGE', KEYS[1] .. 'bus:dead', id, id)[1]
   if not entry then return end
   local letter = {}
-  for i = 1, #entry[2], 2 do letter[entry[2][i]] = entry[2][i + 1] end
+  for i = 1, #entry[2], 2 do
+    letter[entry[2][i]] = entry[2][i + 1]
+  end
   budget = budget - 20 - 2 * size_of(entry[2]) / COMMAND_BYTES
   local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
   if not group_states then return true end
-  for group in pairs(group_states) do groups[#groups + 1] = group end
+  for group in pairs(group_states) do
+    groups[#groups + 1] = group
+  end
   if #groups == 0 then return end
   create_lane(channel, letter.l, group_states)
   local stream = letter.l .. name
-  local added = redis.call('XADD', KEYS[1] .. 'bus:s:' .. stream, '*', 'h', letter.h, 'b', letter.b, 'c', letter.c)
+  local added = redis.call(
+    'XADD',
+    KEYS[1] .. 'bus:s:' .. stream,
+    '*',
+    'h',
+    letter.h,
+    'b',
+    letter.b,
+    'c',
+    letter.c
+  )
   set_pending_acks(channel, letter.l, { added }, #groups)
   log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { letter.h })
   if #groups > MANY_GROUPS then -- the consumers that wake up tell the others
     redis.call('HSET', KEYS[1] .. 'bus:announcements', stream .. ' ' .. added, '0')
   end
-  for i = 1, math.min(#groups, MANY_GROUPS) do mark_unread(groups[i], stream, 1) end
+  for i = 1, math.min(#groups, MANY_GROUPS) do
+    mark_unread(groups[i], stream, 1)
+  end
   channel.published, channel.filled = channel.published + 1, true
   local size = #letter.h + #letter.b + ENTRY_BYTES
   channel.b, channel.largest = channel.b + size, math.max(channel.largest, size)
@@ -60,5 +76,7 @@ while at <= #ARGV and budget > 0 do
 end
 write_channels()
 next_at = at <= #ARGV and tostring(at) or ''
-if next_at ~= tostring(first) then redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS) end
+if next_at ~= tostring(first) then
+  redis.call('SET', nonce_key, next_at .. ' ' .. requeued, 'PX', REMEMBERED_MS)
+end
 return { next_at, { requeued } }

@@ -1,5 +1,5 @@
 --[[
-bus/search_delivery_log: finds the lines about a message in lib/delivery_log.
+bus/search_delivery_log: finds the lines about a message in bus/lib/delivery_log.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,7 +10,8 @@ Returns  {cursor, {line, ...}}
          cursor  "" when the publication was found, or the log is at its end
          line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
 ]]
-local PAGES_MAX, key, wanted, lines = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARGV[1], 1, 20), {}
+local PAGES_MAX, key, wanted, lines =
+  8, KEYS[1] .. 'bus:delivery-log', '\t' .. string.sub(ARG.id, 1, 20), {}
 
 -- Adds the lines of a page of the log. Returns whether the publication is among them.
 local function search(page)
@@ -20,9 +21,12 @@ local function search(page)
     at = string.find(page, wanted, at + 1, true)
   end
   for i = #places, 1, -1 do
-    local ends, ms, number, rest = string.match(page, '^(%w+)\t(%d+)%-(%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
+    local ends, ms, number, rest =
+      string.match(page, '^(%w+)\t(%d+)%-(%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
     local nth = #(ends or '') / 2
-    while nth > 0 and string.sub(ends, 2 * nth - 1, 2 * nth) ~= string.sub(ARGV[1], 21) do nth = nth - 1 end
+    while nth > 0 and string.sub(ends, 2 * nth - 1, 2 * nth) ~= string.sub(ARG.id, 21) do
+      nth = nth - 1
+    end
     if nth > 0 then
       lines[#lines + 1] = string.format('%s-%d %s', ms, number + nth - 1, rest)
       if string.match(rest, '^published ') then return true end
@@ -31,7 +35,7 @@ local function search(page)
   return false
 end
 
-local cursor = ARGV[2] == '' and '+' or ARGV[2]
+local cursor = ARG.cursor == '' and '+' or ARG.cursor
 if cursor == '+' and search(redis.call('GET', key) or '') then return { '', lines } end
 for _ = 1, PAGES_MAX do
   local page = redis.call('XREVRANGE', key .. ':older', cursor, '-', 'COUNT', 1)[1]

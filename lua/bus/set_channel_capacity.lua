@@ -11,11 +11,11 @@ Returns  1
 ]]
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'bus:capacities')
---- @include lib/pattern_index
-if ARGV[2] == '0' then
-  redis.call('HDEL', KEYS[1] .. 'bus:capacities', ARGV[1])
+--- @include bus/lib/pattern_index
+if ARG.entries == '0' then
+  redis.call('HDEL', KEYS[1] .. 'bus:capacities', ARG.channel)
 else
-  redis.call('HSET', KEYS[1] .. 'bus:capacities', ARGV[1], ARGV[2] .. ' ' .. ARGV[3])
+  redis.call('HSET', KEYS[1] .. 'bus:capacities', ARG.channel, ARG.entries .. ' ' .. ARG.bytes)
 end
-change_patterns('#', ARGV[1], ARGV[2] == '0' and '' or ARGV[1])
+change_patterns('#', ARG.channel, ARG.entries == '0' and '' or ARG.channel)
 return 1

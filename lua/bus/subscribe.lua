@@ -4,7 +4,7 @@ bus/subscribe: creates or changes a consumer group; each shard has all groups.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     its name; @<agent> is the group of an agent's mailbox
-ARGV[2]  settings  see lib/group
+ARGV[2]  settings  see bus/lib/group
 ARGV[3]  events    1 when it subscribes to events, too
 ARGV[4]  only_new  1: a group that exists is not changed
 ARGV[5...]         the positions of the settings that are no defaults, from 1
@@ -16,16 +16,18 @@ restarting. bus/cleanup makes dead letters of messages that it no longer subscri
 ]]
 --- @include lib/layout
 --- @include lib/clock
---- @include lib/group_versions
---- @include lib/save_group
-local group, settings = ARGV[1], ARGV[2]
+--- @include bus/lib/group_versions
+--- @include bus/lib/save_group
+local group, settings = ARG.group, ARG.settings
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
-if before and ARGV[4] == '1' then return before == settings and 1 or 0 end
-local FORM, wants_events = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)', ARGV[3] == '1'
+if before and ARG.only_new == '1' then return before == settings and 1 or 0 end
+local FORM, wants_events = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)', ARG.events == '1'
 for _, version in ipairs(read_versions(group)) do
   local counts = version.live or version.kept and has_listeners(version.text)
   local _, events, patterns = string.match(counts and version.text or '', FORM)
-  if events == '1' then wants_events, settings = true, string.gsub(settings, FORM, '%11%3') end
+  if events == '1' then
+    wants_events, settings = true, string.gsub(settings, FORM, '%11%3')
+  end
   for pattern in string.gmatch(patterns or '', ' [%w_.*-]+') do
     if not string.find(select(3, string.match(settings, FORM)) .. ' ', pattern .. ' ', 1, true) then
       settings = settings .. pattern

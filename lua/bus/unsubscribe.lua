@@ -9,5 +9,5 @@ Returns  1 when there was one of that name, else 0
 ]]
 -- first, as Redis allows it at maxmemory: a removed group frees memory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
---- @include lib/remove_group
-return remove_group(ARGV[1], 'unsubscribed')
+--- @include bus/lib/remove_group
+return remove_group(ARG.group, 'unsubscribed')

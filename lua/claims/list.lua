@@ -9,8 +9,9 @@ Returns  {cursor, {member, claimant, ...}}
          member    "id|fence" of a lease that has not expired; it may be in several pages
 ]]
 --- @include lib/clock
---- @include lib/claim_holder
-local page, found = redis.call('ZSCAN', KEYS[1] .. 'lease', ARGV[1] == '' and '0' or ARGV[1], 'COUNT', 500), {}
+--- @include tasks/lib/claim_holder
+local page, found =
+  redis.call('ZSCAN', KEYS[1] .. 'lease', ARG.cursor == '' and '0' or ARG.cursor, 'COUNT', 500), {}
 for i = 1, #page[2], 2 do
   local holder, is_worker = holder_of(page[2][i])
   if holder and not is_worker and tonumber(page[2][i + 1]) > now then

@@ -16,26 +16,37 @@ Returns  {verdict, record, worker, ran_ms, outcome}
          {"foreign"} it is the claim of another agent: nothing was changed
 ]]
 --- @include lib/clock
---- @include lib/record
---- @include lib/outcome
---- @include lib/claim_holder
-local id = string.sub(ARGV[1], 1, 22)
+--- @include tasks/lib/record
+--- @include tasks/lib/outcome
+--- @include tasks/lib/claim_holder
+local id = string.sub(ARG.member, 1, 22)
 local task = load_record(id)
-if not task or task.fence ~= string.sub(ARGV[1], 24) then return { 'stale' } end
-local _, is_worker = holder_of(ARGV[1])
+if not task or task.fence ~= string.sub(ARG.member, 24) then return { 'stale' } end
+local _, is_worker = holder_of(ARG.member)
 if is_worker then return { 'stale' } end
 -- a task that was given back has no holder, and nothing left to renew
-if ARGV[4] ~= '' and task.worker ~= ARGV[4] and task.worker ~= '-' then return { 'foreign' } end
+if ARG.me ~= '' and task.worker ~= ARG.me and task.worker ~= '-' then return { 'foreign' } end
 local verdict, ran_ms = 'ended', math.max(0, now - tonumber(task.since))
-if task.state == 'r' then
-  if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return { 'stale' } end
+if task.state == STATE.RUNNING then
+  if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return { 'stale' } end
   -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
   redis.call('PERSIST', KEYS[1] .. 'lease')
-  redis.call('ZADD', KEYS[1] .. 'lease', 'XX', string.format('%.0f', now + tonumber(ARGV[2])), ARGV[1])
-  local deadline, timeout_ms = redis.call('ZSCORE', KEYS[1] .. 'due', 'y' .. id), option(task, 'y')
-  if string.find(task.flags, 'x', 1, true) then
+  redis.call(
+    'ZADD',
+    KEYS[1] .. 'lease',
+    'XX',
+    string.format('%.0f', now + tonumber(ARG.lease_ms)),
+    ARG.member
+  )
+  local deadline, timeout_ms =
+    redis.call('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. id),
+    option(task, OPTION.RUN_TIMEOUT)
+  if string.find(task.flags, FLAG.CANCEL_REQUESTED, 1, true) then
     verdict = 'cancelled'
-  elseif string.find(task.flags, 'k', 1, true) or deadline and tonumber(deadline) <= now then
+  elseif
+    string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true)
+    or deadline and tonumber(deadline) <= now
+  then
     verdict = 'deadline'
   elseif timeout_ms and ran_ms >= tonumber(timeout_ms) then
     verdict = 'timeout'
@@ -43,7 +54,16 @@ if task.state == 'r' then
     verdict = 'held'
   end
 end
-local args = ARGV[3] == '1' and verdict ~= 'ended' and string.sub(task.text, task.args_start, args_end(task)) or '{}'
+local args = ARG.with_args == '1'
+    and verdict ~= 'ended'
+    and string.sub(task.text, task.args_start, args_end(task))
+  or '{}'
 if args == '@' then args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or '@' end
 local outcome = verdict == 'ended' and load_outcome(task) or ''
-return { verdict, string.sub(task.text, 1, task.args_start - 1) .. args, task.worker, ran_ms, outcome }
+return {
+  verdict,
+  string.sub(task.text, 1, task.args_start - 1) .. args,
+  task.worker,
+  ran_ms,
+  outcome,
+}

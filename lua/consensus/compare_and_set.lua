@@ -8,7 +8,7 @@ ARGV[3]  if_version  the version that it must have; 0 if it was never written
 ARGV[4]  data        the encoded register with the next version, with a value of at most 1 MiB
 
 Returns  {refusal, data}
-         refusal     why the server is not used, see lib/single_server; else ""
+         refusal     why the server is not used, see consensus/lib/single_server; else ""
          data        the encoded register after the call
          an error WRONGSTORE <url>: the fleet uses that consensus store
 
@@ -17,19 +17,26 @@ caller recognizes its own. A register is never removed, so that no version comes
 
 A full Redis still takes small data for a register that exists, so that a backlog of tasks ends no leader's term.
 ]]
---- @include lib/election_mode
---- @include lib/single_server
+--- @include supervisor/lib/election_mode
+--- @include consensus/lib/single_server
 local SMALL_BYTES = 2048
 local wrong_store = wrong_store_error('')
 if wrong_store then return wrong_store end
-local refusal = ARGV[1] == '1' and why_unsafe()
+local refusal = ARG.verify == '1' and why_unsafe()
 if refusal then return { refusal, '' } end
-local key = KEYS[1] .. 'register:' .. ARGV[2]
-if (redis.call('HGET', key, 'version') or '0') ~= ARGV[3] then
+local key = KEYS[1] .. 'register:' .. ARG.name
+if (redis.call('HGET', key, 'version') or '0') ~= ARG.if_version then
   return { '', redis.call('HGET', key, 'data') or '' }
 end
 -- first, as Redis allows it at maxmemory
-if ARGV[3] ~= '0' and #ARGV[4] <= SMALL_BYTES then redis.call('PERSIST', key) end
-redis.call('ZADD', KEYS[1] .. 'registers', 0, ARGV[2])
-redis.call('HSET', key, 'version', string.format('%.0f', tonumber(ARGV[3]) + 1), 'data', ARGV[4])
-return { '', ARGV[4] }
+if ARG.if_version ~= '0' and #ARG.data <= SMALL_BYTES then redis.call('PERSIST', key) end
+redis.call('ZADD', KEYS[1] .. 'registers', 0, ARG.name)
+redis.call(
+  'HSET',
+  key,
+  'version',
+  string.format('%.0f', tonumber(ARG.if_version) + 1),
+  'data',
+  ARG.data
+)
+return { '', ARG.data }

@@ -7,17 +7,17 @@ ARGV[2]  name      of the register
 ARGV[3]  after     a version that the caller has; 0 for none
 
 Returns  {refusal, data}
-         refusal   why the server is not used, see lib/single_server; else ""
+         refusal   why the server is not used, see consensus/lib/single_server; else ""
          data      the encoded register; "" unless its version is greater than `after`
          an error WRONGSTORE <url>: the fleet uses that consensus store
 ]]
---- @include lib/election_mode
---- @include lib/single_server
+--- @include supervisor/lib/election_mode
+--- @include consensus/lib/single_server
 local wrong_store = wrong_store_error('')
 if wrong_store then return wrong_store end
-local refusal = ARGV[1] == '1' and why_unsafe()
+local refusal = ARG.verify == '1' and why_unsafe()
 if refusal then return { refusal, '' } end
-local key = KEYS[1] .. 'register:' .. ARGV[2]
+local key = KEYS[1] .. 'register:' .. ARG.name
 local version = tonumber(redis.call('HGET', key, 'version') or '0')
-if version and version <= tonumber(ARGV[3]) then return { '', '' } end
+if version and version <= tonumber(ARG.after) then return { '', '' } end
 return { '', redis.call('HGET', key, 'data') or '' }

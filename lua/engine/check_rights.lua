@@ -7,12 +7,16 @@ ARGV[2...]         commands in lower case, such as hset or xgroup|create
 
 Returns  {command, ...}  those that are denied. Empty before Redis 7, which cannot tell
 ]]
-local key, denied = ARGV[1], {}
+local key, denied = ARG.key, {}
 for i = 2, redis.acl_check_cmd and #ARGV or 0 do
-  local words = { string.match(ARGV[i], '^%l+'), string.match(ARGV[i], '|(%l+)') or key, key, key, key, key }
+  local words =
+    { string.match(ARGV[i], '^%l+'), string.match(ARGV[i], '|(%l+)') or key, key, key, key, key }
   for amount = #words, 1, -1 do -- an unknown command raises, and a server may also check the number of arguments
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words, 1, amount))
-    if is_known then denied[#denied + 1] = not is_allowed and ARGV[i] or nil break end
+    if is_known then
+      denied[#denied + 1] = not is_allowed and ARGV[i] or nil
+      break
+    end
   end
 end
 return denied

@@ -12,7 +12,7 @@ local key = KEYS[1] .. 'meta'
 local known = redis.call('HMGET', key, 'schema', 'shards')
 -- no write when the layout is known: clients must be able to connect to a full Redis
 if known[1] and known[2] then return known end
-local shards = tonumber(ARGV[2])
-redis.call('HSETNX', key, 'schema', ARGV[1])
+local shards = tonumber(ARG.shards)
+redis.call('HSETNX', key, 'schema', ARG.schema)
 redis.call('HSETNX', key, 'shards', shards > 0 and shards or 1)
 return redis.call('HMGET', key, 'schema', 'shards')

@@ -5,14 +5,14 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id; "" for tasks without a flow that wait for others
 ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside; for ctx.spawn a request of
-                   lib/spawn, and then the replies of tasks/spawn are possible too
+                   tasks/lib/spawn, and then the replies of tasks/spawn are possible too
 ARGV[3]  force     "!" also while the fleet is read-only, else ""; a running task is not asked
 ARGV[4]  mailbox   "" or who is told of the end of each of these tasks, see tasks/notify_on_completion
 ARGV[5]  staged    "" or the id under which flows/stage_page has staged all steps
 ARGV[6]  graph     JSON as in flows/stage_page, or ""
-ARGV[7...]         steps and pending parents, see lib/add_flow_tasks; their specs hold no edges, and a step with an
+ARGV[7...]         steps and pending parents, see flows/lib/add_flow_tasks; their specs hold no edges, and a step with an
                    edge into it has pending parents or is the child of a single one
-                   then amount, and edges, each: parent, child, <on><policy>, n (see lib/edge_rules; "?" when the
+                   then amount, and edges, each: parent, child, <on><policy>, n (see flows/lib/edge_rules; "?" when the
                    child exists already), condition ("" for none; of an existing child only)
                    then, when steps are staged, amount, and pairs: a child that exists already, and how many
                    of the staged edges lead into it; then the same for parents that exist already. There are no
@@ -23,7 +23,7 @@ Returns  {"ok"}    also for what an earlier call did: steps and edges that exist
          {"ended", state}  it has ended, is being cancelled, or was not started: nothing was changed
          {"gap"}      nothing is staged under that id any more: nothing was changed
          {"stale"}    the claim is no longer held: nothing was changed
-         {"different", id}  that id was enqueued with another name or other arguments, see lib/given_id
+         {"different", id}  that id was enqueued with another name or other arguments, see tasks/lib/given_id
          {"unknown", id}  there is no such parent, or child: nothing was changed
          {"late", id, state}  that child no longer waits, or is an alternative: nothing was changed
          {"cycle", id, id, ...}  tasks would wait for each other for ever, each for the next: nothing was
@@ -31,14 +31,14 @@ Returns  {"ok"}    also for what an earlier call did: steps and edges that exist
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
 A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a cycle. The
-parent of a new task may be on another shard, see lib/remote_waits; if it does not exist, it counts as cancelled.
+parent of a new task may be on another shard, see shards/lib/remote_waits; if it does not exist, it counts as cancelled.
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 --- @include lib/read_only
---- @include lib/add_flow_tasks
---- @include lib/spawn
+--- @include flows/lib/add_flow_tasks
+--- @include tasks/lib/spawn
 local ENDED = 'sfc'
-local flow, mailbox, staged = ARGV[1], ARGV[4], ARGV[5]
+local flow, mailbox, staged = ARG.flow, ARG.mailbox, ARG.staged
 local flow_key = KEYS[1] .. 'flow:' .. flow
 local known, is_new = {}, {} -- records of tasks that exist, by id; ids of steps that do not
 -- A requeued task adds them during the first pass of a retry, which will count them and fire their edges.
@@ -48,13 +48,15 @@ local function find_refusal()
   if flow ~= '' then
     local facts = redis.call('HMGET', flow_key, 'state', 'cancel', 'outcome')
     if not facts[1] then return { 'missing' } end
-    is_retrying = facts[1] == 'retrying' and ARGV[2] ~= ''
+    is_retrying = facts[1] == 'retrying' and ARG.member ~= ''
     if facts[2] then return { 'ended', 'cancelled' } end
     if facts[1] ~= 'running' and not is_retrying then return { 'ended', facts[1] } end
-    if facts[3] and ARGV[2] == '' then return { 'ended', facts[3] } end
+    if facts[3] and ARG.member == '' then return { 'ended', facts[3] } end
   end
-  if ARGV[2] == '' then return ARGV[3] == '' and read_only_error() or nil end
-  if not redis.call('ZSCORE', KEYS[1] .. 'lease', string.match(ARGV[2], '^%S+')) then return { 'stale' } end
+  if ARG.member == '' then return ARG.force == '' and read_only_error() or nil end
+  if not redis.call('ZSCORE', KEYS[1] .. 'lease', string.match(ARG.member, '^%S+')) then
+    return { 'stale' }
+  end
   return nil
 end
 
@@ -62,8 +64,13 @@ local function read_edges(at)
   local edges, amount = {}, tonumber(ARGV[at])
   for i = 1, amount do
     local first = at + 5 * (i - 1)
-    edges[i] = { parent = ARGV[first + 1], child = ARGV[first + 2], kind = ARGV[first + 3], n = ARGV[first + 4],
-      condition = ARGV[first + 5] }
+    edges[i] = {
+      parent = ARGV[first + 1],
+      child = ARGV[first + 2],
+      kind = ARGV[first + 3],
+      n = ARGV[first + 4],
+      condition = ARGV[first + 5],
+    }
   end
   return edges, at + 1 + 5 * amount
 end
@@ -75,7 +82,9 @@ local function read_joins(at)
     local id = ARGV[at + 2 * i - 1]
     local child = load_record(id)
     if not child then return nil, { 'unknown', id } end
-    if child.state ~= 'w' or option(child, 'a') then return nil, { 'late', id, child.state } end
+    if child.state ~= STATE.WAITING or option(child, OPTION.FALLBACK_FOR) then
+      return nil, { 'late', id, child.state }
+    end
     known[id] = child
     joins[i] = { child = id, amount = tonumber(ARGV[at + 2 * i]) }
   end
@@ -96,13 +105,14 @@ local function read_staged_lists(at, edges, may_close_cycle)
     local id, amount = ARGV[at + 2 * i - 1], tonumber(ARGV[at + 2 * i])
     local key, parent = staged_edges_key(staged, id), load_once(id)
     if redis.call('LLEN', key) ~= amount then return nil end
-    if parent and option(parent, 'f') == flow and not may_close_cycle then
+    if parent and option(parent, OPTION.FLOW) == flow and not may_close_cycle then
       lists[#lists + 1] = { parent = id, key = key, amount = amount }
     else
       lists.copied[#lists.copied + 1] = key
       for _, text in ipairs(redis.call('LRANGE', key, 0, -1)) do
         local child = string.sub(text, 1, 22)
-        edges[#edges + 1] = { parent = id, child = child, kind = string.sub(text, 23, 24), n = string.sub(text, 25) }
+        edges[#edges + 1] =
+          { parent = id, child = child, kind = string.sub(text, 23, 24), n = string.sub(text, 25) }
         is_new[child] = true
       end
     end
@@ -116,8 +126,13 @@ local function new_edges(edges)
   for _, edge in ipairs(edges) do
     local parent, child = load_once(edge.parent), load_once(edge.child)
     local made = edge.n ~= '?' and child -- with its child, by an earlier call
-    local is_remote = edge.n ~= '?' and staged == '' and parent == false and is_on_other_shard(edge.parent)
-    if not (made or parent or is_new[edge.parent] or is_remote) then return nil, { 'unknown', edge.parent } end
+    local is_remote = edge.n ~= '?'
+      and staged == ''
+      and parent == false
+      and is_on_other_shard(edge.parent)
+    if not (made or parent or is_new[edge.parent] or is_remote) then
+      return nil, { 'unknown', edge.parent }
+    end
     if not child and not is_new[edge.child] then return nil, { 'unknown', edge.child } end
     if not made and child and not is_new[edge.parent] then
       for _, text in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. edge.parent, 0, -1)) do
@@ -125,7 +140,9 @@ local function new_edges(edges)
       end
     end
     if not made then
-      if child and (child.state ~= 'w' or option(child, 'a')) then return nil, { 'late', edge.child, child.state } end
+      if child and (child.state ~= STATE.WAITING or option(child, OPTION.FALLBACK_FOR)) then
+        return nil, { 'late', edge.child, child.state }
+      end
       found[#found + 1] = edge
     end
   end
@@ -170,9 +187,9 @@ end
 -- An existing task waits for so many edges more.
 local function count_more(id, amount)
   local child, key = known[id], KEYS[1] .. 'pending-parents:' .. id
-  if not string.find(child.flags, 'n', 1, true) then
+  if not string.find(child.flags, FLAG.HAS_PENDING_PARENTS, 1, true) then
     redis.call('HSET', key, 'of', 1, 'left', 1) -- for its first edge, which was not counted
-    add_flag(child, 'n')
+    add_flag(child, FLAG.HAS_PENDING_PARENTS)
     redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
   end
   redis.call('HINCRBY', key, 'of', amount)
@@ -183,7 +200,9 @@ end
 local function add_unneeded(id, ids)
   local key = KEYS[1] .. 'pending-parents:' .. id
   local early = redis.call('HGET', key, 'early')
-  if early == '2' then redis.call('HSET', key, 'rivals', (redis.call('HGET', key, 'rivals') or '') .. ids()) end
+  if early == '2' then
+    redis.call('HSET', key, 'rivals', (redis.call('HGET', key, 'rivals') or '') .. ids())
+  end
   return early
 end
 
@@ -191,7 +210,9 @@ end
 local function count_edge(edge)
   local key = KEYS[1] .. 'pending-parents:' .. edge.child
   count_more(edge.child, 1)
-  local early = add_unneeded(edge.child, function() return edge.parent end) and '!' or ''
+  local early = add_unneeded(edge.child, function()
+    return edge.parent
+  end) and '!' or ''
   if edge.condition == '' then return '0' .. early end
   local n = 'x' .. redis.call('HINCRBY', key, 'more', 1)
   redis.call('HSET', key, 'c' .. n, edge.condition)
@@ -203,10 +224,14 @@ local function move_list(from, to)
   local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
   work_left = work_left - math.min(amount, before) / 100
   if amount > before then
-    for left = before, 1, -2000 do redis.call('LPUSH', from, unpack(redis.call('RPOP', to, math.min(left, 2000)))) end
+    for left = before, 1, -2000 do
+      redis.call('LPUSH', from, unpack(redis.call('RPOP', to, math.min(left, 2000))))
+    end
     redis.call('RENAME', from, to)
   else
-    for left = amount, 1, -2000 do redis.call('RPUSH', to, unpack(redis.call('LPOP', from, math.min(left, 2000)))) end
+    for left = amount, 1, -2000 do
+      redis.call('RPUSH', to, unpack(redis.call('LPOP', from, math.min(left, 2000))))
+    end
   end
   return before
 end
@@ -216,32 +241,47 @@ end
 local function add_edges(parent, texts, at_once)
   local task, key, before = known[parent], KEYS[1] .. 'children:' .. parent, nil
   if task == false then
-    for _, text in ipairs(texts) do get_waits().add_remote(parent, text) end
+    for _, text in ipairs(texts) do
+      get_waits().add_remote(parent, text)
+    end
     return
   end
-  local over, is_step = task and string.find(ENDED, task.state, 1, true), task and option(task, 'f')
+  local over, is_step =
+    task and string.find(ENDED, task.state, 1, true), task and option(task, OPTION.FLOW)
   if texts.key then
     before = move_list(texts.key, key)
   elseif not over or is_step then
     for first = 1, #texts, 2000 do
-      before = redis.call('RPUSH', key, unpack(texts, first, math.min(first + 1999, #texts))) - #texts
+      before = redis.call('RPUSH', key, unpack(texts, first, math.min(first + 1999, #texts)))
+        - #texts
     end
   end
   if not task then return end
-  if not string.find(task.flags, 'm', 1, true) and (not over or is_step) then
-    add_flag(task, 'm')
+  if not string.find(task.flags, FLAG.HAS_CHILDREN, 1, true) and (not over or is_step) then
+    add_flag(task, FLAG.HAS_CHILDREN)
     redis.call('SET', KEYS[1] .. 't:' .. parent, format_record(task), 'KEEPTTL')
   end
-  if not over and not (is_step and string.find(task.flags, 'z', 1, true)) then return end
+  if not over and not (is_step and string.find(task.flags, FLAG.END_PROPAGATED, 1, true)) then
+    return
+  end
   local last = get_flows().last_of(task)
   local is_open = not string.find(ENDED, last.state, 1, true)
-  if string.find(task.flags .. last.flags, 'y', 1, true) or is_open and not string.find(last.flags, 'z', 1, true) then return end
+  if
+    string.find(task.flags .. last.flags, 'y', 1, true)
+    or is_open and not string.find(last.flags, FLAG.END_PROPAGATED, 1, true)
+  then
+    return
+  end
   if is_step then
     local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent, last.id))
     if own or of_last and not string.find(of_last, '^%d+ l') then return end -- their list is still being fired
-    if is_open or texts.key or #at_once + #texts > work_left then return table.insert(at_once.paged, { task, before }) end
+    if is_open or texts.key or #at_once + #texts > work_left then
+      return table.insert(at_once.paged, { task, before })
+    end
   end
-  for _, text in ipairs(texts) do at_once[#at_once + 1] = { task = last, text = text } end
+  for _, text in ipairs(texts) do
+    at_once[#at_once + 1] = { task = last, text = text }
+  end
 end
 
 local function write_edges(edges, lists)
@@ -254,9 +294,15 @@ local function write_edges(edges, lists)
     end
     table.insert(by_parent[edge.parent], edge.child .. edge.kind .. edge.n)
   end
-  for _, parent in ipairs(order) do add_edges(parent, by_parent[parent], at_once) end
-  for _, list in ipairs(lists) do add_edges(list.parent, list, at_once) end
-  for _, key in ipairs(lists.copied) do redis.call('UNLINK', key) end
+  for _, parent in ipairs(order) do
+    add_edges(parent, by_parent[parent], at_once)
+  end
+  for _, list in ipairs(lists) do
+    add_edges(list.parent, list, at_once)
+  end
+  for _, key in ipairs(lists.copied) do
+    redis.call('UNLINK', key)
+  end
   return at_once
 end
 
@@ -267,12 +313,12 @@ local function write_new_steps(steps, edges)
     has_children[edge.parent] = true
     roots[edge.child] = false
   end
-  local adder = flow ~= '' and ARGV[2] ~= '' and load_record(string.sub(ARGV[2], 1, 22))
+  local adder = flow ~= '' and ARG.member ~= '' and load_record(string.sub(ARG.member, 1, 22))
   for i, step in ipairs(steps) do
-    if adder and option(adder, 'E') then step.spec = step.spec .. ' E=x' end
-    if has_children[step.id] then add_flag(step, 'm') end
-    if adder and string.find(ARGV[2], ' ', 1, true) then add_flag(step, 'j') end
-    if is_retrying then add_flag(step, 'z') end
+    if adder and option(adder, OPTION.CALLBACK) then step.spec = step.spec .. ' E=x' end
+    if has_children[step.id] then add_flag(step, FLAG.HAS_CHILDREN) end
+    if adder and string.find(ARG.member, ' ', 1, true) then add_flag(step, FLAG.SPAWNED_IN_FLOW) end
+    if is_retrying then add_flag(step, FLAG.END_PROPAGATED) end
     step.mailbox = mailbox ~= '' and mailbox or nil
     ids[i] = step.id
     if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now, step.id) end
@@ -287,13 +333,19 @@ local function write_new_steps(steps, edges)
   local roots_added = {}
   for _, step in ipairs(steps) do
     -- an alternative waits for a failure, a callback for the end of the flow
-    if roots[step.id] == nil and not string.find(step.spec, ' a=', 1, true) and callbacks_among({ step }) == '' then
+    if
+      roots[step.id] == nil
+      and not string.find(step.spec, ' a=', 1, true)
+      and callbacks_among({ step }) == ''
+    then
       roots_added[#roots_added + 1] = step.id
     end
   end
   -- they become first tasks of the flow, which a retry starts again
   if flow ~= '' then
-    for _, id in ipairs(roots_added) do redis.call('RPUSH', KEYS[1] .. 'children:' .. flow, id .. 'af') end
+    for _, id in ipairs(roots_added) do
+      redis.call('RPUSH', KEYS[1] .. 'children:' .. flow, id .. 'af')
+    end
   end
   return roots_added
 end
@@ -316,10 +368,14 @@ local function merge_staged(joins)
   local amount, started = redis.call('LLEN', key .. ':ids'), redis.call('LLEN', roots)
   for _, join in ipairs(joins) do
     count_more(join.child, join.amount)
-    add_unneeded(join.child, function() return staged_parents_of(join.child, join.amount) end)
+    add_unneeded(join.child, function()
+      return staged_parents_of(join.child, join.amount)
+    end)
   end
   move_list(key .. ':ids', flow_key .. ':ids')
-  for page = 0, redis.call('LLEN', key .. ':graph') - 1 do redis.call('RPUSH', flow_key .. ':graph', '@' .. staged .. page) end
+  for page = 0, redis.call('LLEN', key .. ':graph') - 1 do
+    redis.call('RPUSH', flow_key .. ':graph', '@' .. staged .. page)
+  end
   move_list(KEYS[1] .. 'children:' .. staged, roots)
   redis.call('HINCRBY', flow_key, 'total', amount)
   redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or amount)
@@ -333,13 +389,15 @@ local function merge_staged(joins)
   return { { id = flow, ended = 's', flow = flow, edges_done = started } }, amount
 end
 
-local function is_outside_flow(id) return known[id] == false or known[id] and option(known[id], 'f') ~= flow end
+local function is_outside_flow(id)
+  return known[id] == false or known[id] and option(known[id], OPTION.FLOW) ~= flow
+end
 
 -- Outside a flow nothing else keeps the records of the tasks that a task depends on.
 local function keep_parents(edges)
   for _, edge in ipairs(edges) do
     local child = (flow == '' or is_outside_flow(edge.parent)) and load_record(edge.child)
-    if child and flow ~= '' then -- for lib/retry_flow
+    if child and flow ~= '' then -- for flows/lib/retry_flow
       local key = KEYS[1] .. 'pending-parents:' .. child.id
       local text = edge.parent .. child.id .. edge.kind .. edge.n
       redis.call('HSET', key, 'outside', (redis.call('HGET', key, 'outside') or '') .. text .. ' ')
@@ -354,11 +412,13 @@ local function add_all()
   if staged ~= '' and redis.call('HEXISTS', flow_key, 'g:' .. staged) == 1 then return { 'ok' } end
   local refused = find_refusal()
   if refused then return refused end
-  if staged ~= '' and redis.call('HGET', KEYS[1] .. 'flow:' .. staged, 'state') ~= 'staged' then return { 'gap' } end
+  if staged ~= '' and redis.call('HGET', KEYS[1] .. 'flow:' .. staged, 'state') ~= 'staged' then
+    return { 'gap' }
+  end
   local steps, needs_at = read_steps(7)
   local digest = flow == '' and steps[1] and string.match(steps[1].spec, ' I=(%x+)') -- then it is the only step
   if digest then
---- @include lib/given_id
+    --- @include tasks/lib/given_id
     local is_same = is_same_request(steps[1].id, digest, steps[1].spec, steps[1].args)
     if is_same ~= nil then return is_same and { 'ok' } or { 'different', steps[1].id } end
   end
@@ -386,21 +446,29 @@ local function add_all()
     if is_new[pending.child] then write_pending_parents(pending) end
   end
   local roots, added = {}, #new
-  if staged ~= '' then roots, added = merge_staged(joins) end
-  if flow ~= '' and (ARGV[6] ~= '' or staged ~= '') then
-    if ARGV[6] ~= '' then redis.call('RPUSH', flow_key .. ':graph', ARGV[6]) end
-    add_event(flow, 'flow-tasks-added', { version = 1, fence = '0', queue = '-',
-      name = redis.call('HGET', flow_key, 'name') or '-' },
-      tostring(added))
+  if staged ~= '' then
+    roots, added = merge_staged(joins)
+  end
+  if flow ~= '' and (ARG.graph ~= '' or staged ~= '') then
+    if ARG.graph ~= '' then redis.call('RPUSH', flow_key .. ':graph', ARG.graph) end
+    add_event(
+      flow,
+      'flow-tasks-added',
+      { version = 1, fence = '0', queue = '-', name = redis.call('HGET', flow_key, 'name') or '-' },
+      tostring(added)
+    )
   end
   local at_once = write_edges(edges, lists)
   if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
   if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
-  for _, late in ipairs(is_retrying and {} or at_once.paged) do get_flows().fire_late(late[1], late[2]) end
+  for _, late in ipairs(is_retrying and {} or at_once.paged) do
+    get_flows().fire_late(late[1], late[2])
+  end
   keep_parents(edges)
   return { 'ok' }
 end
 
-local answer = string.find(ARGV[2], ' ', 1, true) and spawn_child(ARGV[2], add_all) or add_all()
+local answer = string.find(ARG.member, ' ', 1, true) and spawn_child(ARG.member, add_all)
+  or add_all()
 flush_changes()
 return answer

@@ -17,9 +17,9 @@ From the first call on nothing is added to the flow, and it will end as cancelle
 Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
 due member f<flow> continues.
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 local CALLER_MS = 1000
-local flow, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local flow, offset, limit = ARG.flow, tonumber(ARG.offset), tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -33,7 +33,7 @@ if not facts[2] then
   redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
 end
 work_left = work_left / 2 -- for their edges; the page itself takes the other half
-local more = get_flows().cancel_page(flow, offset, limit, ARGV[4], CALLER_MS)
+local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS)
 flush_changes()
 if more then return { 'more', offset + limit } end
 local left = tonumber(redis.call('HGET', key, 'left') or 0) or 0

@@ -15,8 +15,8 @@ ZSET flows:ended says when: for a flow that has ended, its ttl_s later; for one 
 after its first page was staged.
 ]]
 --- @include lib/epoch
---- @include lib/delete_flow
-local refused = stale_epoch_error(ARGV[1])
+--- @include flows/lib/delete_flow
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- first, as Redis allows it at maxmemory: above all a full Redis must be tidied
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -24,10 +24,12 @@ local tasks, flows = 0, 0
 local first = redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES')
 if first[1] and tonumber(first[2]) <= now then
   local answer
-  answer, tasks = delete_flow_page(first[1], tonumber(ARGV[2]))
+  answer, tasks = delete_flow_page(first[1], tonumber(ARG.limit))
   if answer == 'done' then flows = 1 end
   -- it is running, so the index is wrong
-  if answer ~= 'done' and answer ~= 'more' then redis.call('ZREM', KEYS[1] .. 'flows:ended', first[1]) end
+  if answer ~= 'done' and answer ~= 'more' then
+    redis.call('ZREM', KEYS[1] .. 'flows:ended', first[1])
+  end
   first = redis.call('ZRANGE', KEYS[1] .. 'flows:ended', 0, 0, 'WITHSCORES')
 end
 return { tasks, flows, first[1] and math.max(0, math.ceil(first[2] - now)) or -1 }

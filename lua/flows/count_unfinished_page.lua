@@ -15,10 +15,10 @@ Returns  {token, from, open, lost}
 
 tasks/repair_inconsistency corrects the flow's counter by the sum: suspect "left".
 ]]
---- @include lib/record
---- @include lib/unfinished_flow_tasks
+--- @include tasks/lib/record
+--- @include flows/lib/unfinished_flow_tasks
 local PAGE = 250
-local flow, from = ARGV[1], tonumber(ARGV[2])
+local flow, from = ARG.flow, tonumber(ARG.from)
 local token = flow_token(flow)
 if token == '' then return { '', '', 0, 0 } end
 local more = from + PAGE < redis.call('LLEN', KEYS[1] .. 'flow:' .. flow .. ':ids')

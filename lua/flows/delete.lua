@@ -10,9 +10,9 @@ Returns  {"more"}   the call should be repeated
          {"done"}   nothing of it is left; also when there was nothing
          {"state", state}  it is running: nothing was changed
 ]]
---- @include lib/delete_flow
+--- @include flows/lib/delete_flow
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local answer = delete_flow_page(ARGV[1], tonumber(ARGV[2]))
+local answer = delete_flow_page(ARG.flow, tonumber(ARG.limit))
 if answer == 'more' or answer == 'done' then return { answer } end
 return { 'state', answer }

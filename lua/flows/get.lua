@@ -7,19 +7,29 @@ ARGV[1]  flow      its id
 ARGV[2]  mailbox   "" to read only; else a LIST mailbox:<name> that the caller reads with BLPOP: it gets
                    "<id>\n<JSON: id, name, state>" when the flow ends
 
-Returns  {field, value, ...}  see lib/flow_counters; empty when there is no such flow
+Returns  {field, value, ...}  see flows/lib/flow_counters; empty when there is no such flow
 ]]
---- @include lib/flow_counters
+--- @include flows/lib/flow_counters
 local MAILBOXES_MAX = 16
-local mailbox = ARGV[2]
-local key = KEYS[1] .. 'flow:' .. ARGV[1]
+local mailbox = ARG.mailbox
+local key = KEYS[1] .. 'flow:' .. ARG.flow
 local fields = redis.call('HMGET', key, 'state', 'mailbox')
 local open = string.find(' building running retrying ', ' ' .. (fields[1] or '-') .. ' ', 1, true)
 local known = ',' .. (fields[2] or '') .. ','
 local _, amount = string.gsub(known, ',', ',')
-if mailbox ~= '' and open and not string.find(known, ',' .. mailbox .. ',', 1, true) and amount <= MAILBOXES_MAX then
+if
+  mailbox ~= ''
+  and open
+  and not string.find(known, ',' .. mailbox .. ',', 1, true)
+  and amount <= MAILBOXES_MAX
+then
   -- first, as Redis allows it at maxmemory: clients can wait for a flow when Redis is full
   redis.call('PERSIST', key)
-  redis.call('HSET', key, 'mailbox', (fields[2] or '') == '' and mailbox or fields[2] .. ',' .. mailbox)
+  redis.call(
+    'HSET',
+    key,
+    'mailbox',
+    (fields[2] or '') == '' and mailbox or fields[2] .. ',' .. mailbox
+  )
 end
-return flow_fields_of(ARGV[1])
+return flow_fields_of(ARG.flow)

@@ -12,18 +12,22 @@ Returns  {pages, graph, status, spec, outcome, ...}
          status, spec, outcome   of each of its steps, in order: the first two lines of the record, and the
                    last one unless it is a result; all "" when the record is gone; none when the graph cannot be read
 ]]
---- @include lib/record
-local key = KEYS[1] .. 'flow:' .. ARGV[1] .. ':graph'
+--- @include tasks/lib/record
+local key = KEYS[1] .. 'flow:' .. ARG.flow .. ':graph'
 local reply = { redis.call('LLEN', key) }
-local graph = redis.call('LINDEX', key, ARGV[2])
+local graph = redis.call('LINDEX', key, ARG.page)
 local staged, page = string.match(graph or '', '^@(' .. string.rep('.', 22) .. ')(%d+)$') -- staged pages are not copied
-if staged then graph = redis.call('LINDEX', KEYS[1] .. 'flow:' .. staged .. ':graph', page) or '' end
+if staged then
+  graph = redis.call('LINDEX', KEYS[1] .. 'flow:' .. staged .. ':graph', page) or ''
+end
 if not graph then return reply end
 reply[2] = graph
 local keys = {}
 local readable = pcall(function()
   local edges_at = string.find(graph, ',"edges":', 1, true) -- they can be many more, and are not needed here
-  for i, step in ipairs(cjson.decode(string.sub(graph, 1, edges_at - 1) .. '}').nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
+  for i, step in ipairs(cjson.decode(string.sub(graph, 1, edges_at - 1) .. '}').nodes) do
+    keys[i] = KEYS[1] .. 't:' .. step[1]
+  end
 end)
 if not readable then return reply end
 for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
@@ -31,7 +35,9 @@ for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
   if text then
     status, spec = string.match(text, '^([^\n]*)\n?([^\n]*)')
     local task = parse_record(text)
-    if task and task.state ~= 's' then outcome = string.sub(text, args_end(task) + 2) end
+    if task and task.state ~= STATE.SUCCEEDED then
+      outcome = string.sub(text, args_end(task) + 2)
+    end
   end
   reply[#reply + 1] = status
   reply[#reply + 1] = spec

@@ -8,9 +8,9 @@ ARGV[2]  limit     flows to look at, 1 to 500
 
 Returns  {looked_at, id, {field, value, ...}, ...}  without deleted ones; looked_at 0: the end
 ]]
---- @include lib/flow_counters
-local first = tonumber(ARGV[1])
-local ids = redis.call('ZREVRANGE', KEYS[1] .. 'flows', first, first + tonumber(ARGV[2]) - 1)
+--- @include flows/lib/flow_counters
+local first = tonumber(ARG.offset)
+local ids = redis.call('ZREVRANGE', KEYS[1] .. 'flows', first, first + tonumber(ARG.limit) - 1)
 local reply = { #ids }
 for _, id in ipairs(ids) do
   local fields = flow_fields_of(id)

@@ -17,13 +17,13 @@ The field stuck of the flow is "<moved> <sign> <words>". It counts until the flo
 --- @include lib/leader_event
 -- first, as Redis allows it at maxmemory: a full Redis may be the reason
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local moved = redis.call('ZSCORE', KEYS[1] .. 'flows:open', ARGV[2])
-if not moved or tonumber(moved) ~= tonumber(ARGV[3]) then return 0 end
-local key, prefix = KEYS[1] .. 'flow:' .. ARGV[2], ARGV[3] .. ' ' .. ARGV[4] .. ' '
+local moved = redis.call('ZSCORE', KEYS[1] .. 'flows:open', ARG.flow)
+if not moved or tonumber(moved) ~= tonumber(ARG.moved) then return 0 end
+local key, prefix = KEYS[1] .. 'flow:' .. ARG.flow, ARG.moved .. ' ' .. ARG.sign .. ' '
 local reported = redis.call('HGET', key, 'stuck')
 if reported and string.sub(reported, 1, #prefix) == prefix then return 0 end
-redis.call('HSET', key, 'stuck', prefix .. ARGV[5])
-add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'flow-stuck', ARGV[2], ARGV[5])
+redis.call('HSET', key, 'stuck', prefix .. ARG.words)
+add_leader_event(ARG.epoch ~= '' and ARG.epoch or '0', 'flow-stuck', ARG.flow, ARG.words)
 return 1

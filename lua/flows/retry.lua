@@ -12,18 +12,22 @@ Returns  {"more"}    the call should be repeated
          {"state", state}  it has not ended, or has succeeded, or runs again by another retry: nothing was changed
          {"missing"}
 
-lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
+flows/lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
 member r<flow> does, CALLER_MS after the last call.
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 local CALLER_MS = 5000
-local flow, nonce, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local flow, nonce, limit = ARG.flow, ARG.nonce, tonumber(ARG.limit)
 local key = KEYS[1] .. 'flow:' .. flow
 
 local retry = get_flows().retry(flow)
-local state, retried, at, is_partial = unpack(redis.call('HMGET', key, 'state', 'retried', 'at', 'partial'))
+local state, retried, at, is_partial =
+  unpack(redis.call('HMGET', key, 'state', 'retried', 'at', 'partial'))
 if not state then return { 'missing' } end
-if (state == 'failed' or state == 'cancelled' or state == 'retrying' and is_partial) and retried ~= nonce then
+if
+  (state == 'failed' or state == 'cancelled' or state == 'retrying' and is_partial)
+  and retried ~= nonce
+then
   retry.begin(nonce)
 elseif not at or is_partial then
   if retried ~= nonce then return { 'state', state } end
@@ -32,6 +36,6 @@ elseif retried ~= nonce then
   redis.call('HSET', key, 'retried', nonce)
 end
 local more = retry.next_page(limit)
-if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, 'r' .. flow) end
+if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, DUE.FLOW_RETRY .. flow) end
 flush_changes()
 return more and { 'more' } or { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }

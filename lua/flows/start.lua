@@ -17,5 +17,5 @@ Returns  "ok"      also when an earlier call did it
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
 --- @include lib/layout
---- @include lib/start_flow
-return start_flow(nil, ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7])
+--- @include flows/lib/start_flow
+return start_flow(nil, ARG.flow, ARG.name, ARG.total, ARG.ttl_s, ARG.mailbox, ARG.about, ARG.force)

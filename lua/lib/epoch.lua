@@ -11,7 +11,7 @@ all leaders that were elected before, until one is elected anew.
 On a shard that is bound to a consensus store, only the epoch that supervisor/confirm_leader has stored may write.
 ]]
 --- @include lib/clock
---- @include lib/election_mode
+--- @include supervisor/lib/election_mode
 -- Lua counts exactly up to 2^53. The limit moves with the clock, so there is always a next epoch.
 local EPOCH_MAX = now_us + 100 * 365 * 86400 * 1000000
 

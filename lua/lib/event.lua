@@ -16,20 +16,43 @@ local event_what, event_queue, event_name, event_detail, event_stem, event_items
 
 local function write_events()
   if not event_what then return end
-  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e', event_what .. ' ' .. event_queue .. ' '
-    .. event_name .. ' ' .. event_detail .. '\n' .. table.concat(event_items, ' '))
+  redis.pcall(
+    'XADD',
+    KEYS[1] .. 'events',
+    'MAXLEN',
+    '~',
+    EVENT_ENTRIES_MAX,
+    '*',
+    'e',
+    event_what
+      .. ' '
+      .. event_queue
+      .. ' '
+      .. event_name
+      .. ' '
+      .. event_detail
+      .. '\n'
+      .. table.concat(event_items, ' ')
+  )
   event_what = nil
 end
 
 local function add_event(id, what, task, detail)
-  if what ~= event_what or task.queue ~= event_queue or task.name ~= event_name or (detail or '') ~= event_detail
-    or #event_items >= 64 then
+  if
+    what ~= event_what
+    or task.queue ~= event_queue
+    or task.name ~= event_name
+    or (detail or '') ~= event_detail
+    or #event_items >= 64
+  then
     write_events()
     event_what, event_queue, event_name, event_detail = what, task.queue, task.name, detail or ''
     event_stem, event_items = '', {}
   end
   local stem, sign = string.sub(id, 1, 20), ''
-  if stem == event_stem then sign, id = '+', string.sub(id, 21) end
+  if stem == event_stem then
+    sign, id = '+', string.sub(id, 21)
+  end
   event_stem = stem
   event_items[#event_items + 1] = task.fence == '0' and task.version == 1 and sign .. id
     or sign .. id .. ',' .. task.version .. ',' .. task.fence

@@ -6,7 +6,15 @@ stream's key holds somebody else's data, the event is lost and the work goes on.
 ]]
 --- @include lib/event
 local function add_leader_event(epoch, kind, subject, detail)
-  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
-    kind .. ' - - ' .. detail .. '\n' .. subject .. ',1,' .. epoch)
+  redis.pcall(
+    'XADD',
+    KEYS[1] .. 'events',
+    'MAXLEN',
+    '~',
+    EVENT_ENTRIES_MAX,
+    '*',
+    'e',
+    kind .. ' - - ' .. detail .. '\n' .. subject .. ',1,' .. epoch
+  )
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. kind, 1)
 end

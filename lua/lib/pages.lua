@@ -24,7 +24,9 @@ local function scan_members(command, key, state, each)
       pending[#pending], state.inner = nil, nil
     else
       local page = redis.call(command, key, state.cursor or '0', 'COUNT', '50')
-      for i = 1, #page[2], command == 'SSCAN' and 1 or 2 do pending[#pending + 1] = page[2][i] end
+      for i = 1, #page[2], command == 'SSCAN' and 1 or 2 do
+        pending[#pending + 1] = page[2][i]
+      end
       state.cursor, budget = page[1], budget - STEP_COST * (1 + #pending / 8)
     end
   end
@@ -33,12 +35,16 @@ end
 -- Reads up to `limit` entries after an id (XRANGE) or before it (XREVRANGE). Returns the next cursor, and the entries.
 local function read_entries(command, key, cursor, from, limit)
   local entries, to = {}, command == 'XRANGE' and '+' or '-'
-  if cursor ~= '' then limit, from = string.match(cursor, '^(%d+) (.+)$') end
+  if cursor ~= '' then
+    limit, from = string.match(cursor, '^(%d+) (.+)$')
+  end
   for left = tonumber(limit), 1, -1 do
     if budget <= 0 then return left .. ' ' .. from, entries end
     local entry = redis.call(command, key, from, to, 'COUNT', '1')[1] -- singly, as their sizes are not known
     if not entry then break end
-    for _, text in ipairs(entry[2]) do budget = budget - 0.3 - #text / COMMAND_BYTES end
+    for _, text in ipairs(entry[2]) do
+      budget = budget - 0.3 - #text / COMMAND_BYTES
+    end
     entries[#entries + 1], from = entry, '(' .. entry[1]
   end
   return '', entries

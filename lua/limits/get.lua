@@ -8,7 +8,7 @@ ARGV[1...]         slots to look at, "<limit>" or "<limit>:<key>"; none: it retu
 
 Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wake_ms}, ...}
          own       1 when a limit of just that name is set, else 0
-         text      of the limit that applies, see lib/limit_state; false when there is none
+         text      of the limit that applies, see limits/lib/limit_state; false when there is none
          paused_ms how long it is still paused; 0 when it is not, -1 when without an end
          held      how many slots are taken
          spent     units spent in the current period, as text
@@ -16,13 +16,14 @@ Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wak
          starts    how many may start now by its rate, up to 1,000; -1 when it has none
          wake_ms   from now until the next one may start; 0 at once, -1 when a task must end first
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 local MOST = 1000
 
 local function all_slots()
   local names, seen = {}, {}
   for _, some in ipairs({
-    redis.call('HRANDFIELD', KEYS[1] .. 'limits', MOST), redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1),
+    redis.call('HRANDFIELD', KEYS[1] .. 'limits', MOST),
+    redis.call('ZRANGE', KEYS[1] .. 'pauses', 0, MOST - 1),
     redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', 0, 'COUNT', MOST)[2],
   }) do
     for _, slot in ipairs(some) do
@@ -37,5 +38,7 @@ end
 
 if #ARGV == 0 then return all_slots() end
 local reply = { now }
-for _, slot in ipairs(ARGV) do reply[#reply + 1] = get_limits().describe(slot) end
+for _, slot in ipairs(ARGV) do
+  reply[#reply + 1] = get_limits().describe(slot)
+end
 return reply

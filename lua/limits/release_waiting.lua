@@ -8,9 +8,9 @@ ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor}
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 --- @include lib/pages
-local name, state = ARGV[1], read_cursor(ARGV[2])
+local name, state = ARG.name, read_cursor(ARG.cursor)
 -- first, as Redis allows it at maxmemory: a full Redis must be able to drain
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, function(slot)

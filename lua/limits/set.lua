@@ -4,12 +4,12 @@ limits/set: sets or deletes a limit; limits/release_waiting then checks the task
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit
-ARGV[2]  text      its definition, see lib/limit_state; "" deletes it
+ARGV[2]  text      its definition, see limits/lib/limit_state; "" deletes it
 
 Returns  1 when there was one of that name before, else 0
 ]]
 --- @include lib/layout
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'limits')
-if ARGV[2] == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARGV[1]) end
-return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARGV[1], ARGV[2])
+if ARG.text == '' then return redis.call('HDEL', KEYS[1] .. 'limits', ARG.name) end
+return 1 - redis.call('HSET', KEYS[1] .. 'limits', ARG.name, ARG.text)

@@ -8,6 +8,6 @@ ARGV[2]  total     units that the run has spent so far; only what exceeds its ea
 
 Returns  1
 ]]
---- @include lib/book_spending
-book_spending(ARGV[1], tonumber(ARGV[2]))
+--- @include limits/lib/book_spending
+book_spending(ARG.member, tonumber(ARG.total))
 return 1

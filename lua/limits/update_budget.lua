@@ -10,22 +10,28 @@ ARGV[3]  units     the cap; or what the run has spent so far, of which only what
 Returns  {cap, spent}  as text
          {}            there is no such task, or it has no budget
 
-See lib/budget. Each descendant needs the task, so the budget lives as long as one of them can run: see lib/spawn.
+See limits/lib/budget. Each descendant needs the task, so the budget lives as long as one of them can run: see tasks/lib/spawn.
 ]]
---- @include lib/record
---- @include lib/budget
-local task, key = load_record(ARGV[1]), KEYS[1] .. 'budget:' .. ARGV[1]
-if not task or not option(task, 'M') then return {} end
-if ARGV[2] ~= '' then
+--- @include tasks/lib/record
+--- @include limits/lib/budget
+local task, key = load_record(ARG.id), KEYS[1] .. 'budget:' .. ARG.id
+if not task or not option(task, OPTION.BUDGET) then return {} end
+if ARG.field ~= '' then
   -- first, as Redis allows it at maxmemory: the units are spent
   redis.call('PERSIST', KEYS[1] .. 'lease')
-  local flags, units = task.flags, tonumber(ARGV[3])
-  if ARGV[2] == 'cap' then
+  local flags, units = task.flags, tonumber(ARG.units)
+  if ARG.field == 'cap' then
     set_budget_field(task, 'cap', units)
   else
-    set_budget_field(task, 'spent', (budget_field(task, 'spent') or 0) + raise_total(task, ARGV[2], units))
+    set_budget_field(
+      task,
+      'spent',
+      (budget_field(task, 'spent') or 0) + raise_total(task, ARG.field, units)
+    )
   end
-  if task.flags ~= flags then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL') end
+  if task.flags ~= flags then
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
+  end
 end
 local stored = redis.call('HMGET', key, 'cap', 'spent')
-return { stored[1] or option(task, 'M'), stored[2] or '0' }
+return { stored[1] or option(task, OPTION.BUDGET), stored[2] or '0' }

@@ -22,12 +22,12 @@ ARGV[13] tags_max    of one entry
 
 Returns  {'ok', new, state, body, warm, bytes, used, limit}
            new       1 or 0
-           state     see lib/memory; '' if the call is repeated after the entry has gone
+           state     see memory/lib/memory; '' if the call is repeated after the entry has gone
            body      '' unless the stored one is different
            warm, bytes  what Redis holds now
            used, limit  bytes of the memory's share of maxmemory; 0 without that
          {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}:
            nothing was stored
 ]]
---- @include lib/memory
---- @include lib/memory_add
+--- @include memory/lib/memory
+--- @include memory/lib/memory_add

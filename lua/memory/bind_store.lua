@@ -11,11 +11,11 @@ ARGV[4]  shown       its URL without secrets
 Returns  1 if the fleet uses this store now, else 0
 ]]
 --- @include lib/epoch
-local stale = stale_epoch_error(ARGV[1])
+local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
 local key = KEYS[1] .. 'memory:store'
 local bound = redis.call('HGET', key, 'identity') or ''
-if bound ~= ARGV[2] then return bound == ARGV[3] and 1 or 0 end
+if bound ~= ARG.expected then return bound == ARG.identity and 1 or 0 end
 redis.call('DEL', key) -- first, as Redis allows it at maxmemory
-redis.call('HSET', key, 'identity', ARGV[3], 'shown', ARGV[4], 'restore_after', '')
+redis.call('HSET', key, 'identity', ARG.identity, 'shown', ARG.shown, 'restore_after', '')
 return 1

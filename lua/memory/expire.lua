@@ -5,5 +5,5 @@ KEYS[1]  root        prefix of every key of the shard
 
 Returns  how many were removed; 50 if more may be left
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 return memory.expire(50)

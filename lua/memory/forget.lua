@@ -13,9 +13,9 @@ Returns  {found, since_us}
          found       1 if Redis knew the entry, else 0; -1: call again
          since_us    no tombstone of the calls with this nonce is older
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 local ERASE_MAX = 20
-local nonce, id = ARGV[1], ARGV[2]
+local nonce, id = ARG.nonce, ARG.id
 local began = nonce .. ':began'
 
 local function reply(found)

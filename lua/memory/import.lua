@@ -15,22 +15,27 @@ ARGV[8...]           the 13 arguments of memory/add
 
 Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing was stored
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 local function add_entry(ARGV)
---- @include lib/memory_add
+  --- @include memory/lib/memory_add
 end
 
-local args, expires_ms = { unpack(ARGV, 8) }, tonumber(ARGV[6])
+local args, expires_ms = { unpack(ARGV, 8) }, tonumber(ARG.expires_ms)
 local nonce, id = args[1], args[2]
 if memory.earlier_result(nonce) then return add_entry(args) end
 if expires_ms > 0 and expires_ms <= now then return { 'expired' } end
 local known = memory.live(id)
-if known and ARGV[1] == 'supersede' and known.superseded_by == '' and memory.live(ARGV[7]) then
-  known.superseded_by = ARGV[7]
+if
+  known
+  and ARG.known == 'supersede'
+  and known.superseded_by == ''
+  and memory.live(ARG.superseded_by)
+then
+  known.superseded_by = ARG.superseded_by
   memory.update(id, known)
   memory.review(id, known)
 end
-if known and (ARGV[1] ~= 'replace' or known.bytes > 0) then return { 'known', known.tier } end
+if known and (ARG.known ~= 'replace' or known.bytes > 0) then return { 'known', known.tier } end
 if known then
   redis.call('HSETNX', memory.root .. 'totals', 'bytes', 0) -- a full Redis refuses only the first write
   memory.delete(id)
@@ -40,9 +45,11 @@ args[9] = math.max(0, expires_ms - now)
 local reply = add_entry(args)
 if reply[1] ~= 'ok' then return reply end
 local state = memory.read(id)
-if ARGV[2] ~= '0' then state.created_us = tonumber(ARGV[2]) end
-if ARGV[5] ~= '0' then state.used_ms = tonumber(ARGV[5]) end
-state.count, state.uses = tonumber(ARGV[3]), tonumber(ARGV[4])
-if ARGV[7] ~= id and memory.live(ARGV[7]) then state.superseded_by = ARGV[7] end
+if ARG.created_us ~= '0' then state.created_us = tonumber(ARG.created_us) end
+if ARG.used_ms ~= '0' then state.used_ms = tonumber(ARG.used_ms) end
+state.count, state.uses = tonumber(ARG.count), tonumber(ARG.uses)
+if ARG.superseded_by ~= id and memory.live(ARG.superseded_by) then
+  state.superseded_by = ARG.superseded_by
+end
 memory.write(id, state)
 return reply

@@ -9,11 +9,12 @@ Returns  {{id, state, bytes}, ...}; none after the last page
 ]]
 local PAGE = 250
 local root, rows = KEYS[1] .. 'memory:', {}
-local from = ARGV[1] == '' and '-' or '(' .. ARGV[1]
+local from = ARG.after == '' and '-' or '(' .. ARG.after
 for at, id in ipairs(redis.call('ZRANGEBYLEX', root .. 'indexed', from, '+', 'LIMIT', 0, PAGE)) do
   local key = root .. 'entry:' .. id
   local bytes = redis.pcall('HSTRLEN', key, 'body')
   if type(bytes) == 'number' then bytes = bytes + redis.call('HSTRLEN', key, 'vector') end
-  rows[at] = { id, redis.call('HGET', root .. 'known', id) or '', type(bytes) == 'number' and bytes or 0 }
+  rows[at] =
+    { id, redis.call('HGET', root .. 'known', id) or '', type(bytes) == 'number' and bytes or 0 }
 end
 return rows

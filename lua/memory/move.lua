@@ -14,17 +14,21 @@ ARGV[4...]           id, version and uses of each; at most 50
 Returns  how many were changed
 ]]
 --- @include lib/epoch
---- @include lib/memory
-local stale = stale_epoch_error(ARGV[1])
+--- @include memory/lib/memory
+local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
-local root, action, in_redis, changed = memory.root, ARGV[3], ARGV[2] == 'redis', 0
-if (redis.call('HGET', root .. 'store', 'identity') or ARGV[2]) ~= ARGV[2] then return 0 end
+local root, action, in_redis, changed = memory.root, ARG.action, ARG.identity == 'redis', 0
+if (redis.call('HGET', root .. 'store', 'identity') or ARG.identity) ~= ARG.identity then
+  return 0
+end
 for at = 4, #ARGV, 3 do
   local id, version = ARGV[at], tonumber(ARGV[at + 1])
   local state = memory.read(id)
   local same = state and state.version == version
   if action == 'purge' then
-    if memory.forgotten(id) == version then changed = changed + redis.call('ZREM', root .. 'forgotten', id) end
+    if memory.forgotten(id) == version then
+      changed = changed + redis.call('ZREM', root .. 'forgotten', id)
+    end
   elseif action == 'review' then
     if same or not state then changed = changed + redis.call('ZREM', root .. 'review', id) end
   elseif same and state.uses == tonumber(ARGV[at + 2]) then
@@ -32,5 +36,7 @@ for at = 4, #ARGV, 3 do
     if action == 'archive' or memory.retire(id) then changed = changed + 1 end
   end
 end
-if action == 'drop' and in_redis and changed > 0 then redis.pcall('HINCRBY', root .. 'totals', 'dropped', changed) end
+if action == 'drop' and in_redis and changed > 0 then
+  redis.pcall('HINCRBY', root .. 'totals', 'dropped', changed)
+end
 return changed

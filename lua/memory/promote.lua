@@ -13,16 +13,25 @@ ARGV[6]  vector      or ''
 Returns  1 if it was changed, else 0
 ]]
 --- @include lib/epoch
---- @include lib/memory
-local stale = stale_epoch_error(ARGV[1])
+--- @include memory/lib/memory
+local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
-local root, id = memory.root, ARGV[2]
+local root, id = memory.root, ARG.id
 local state = memory.read(id)
-if not state or state.tier ~= 'cold' or state.version ~= tonumber(ARGV[3]) then return 0 end
-redis.call('HSET', root .. 'entry:' .. id, 'body', ARGV[4], 'embedder', ARGV[5], 'vector', ARGV[6])
+if not state or state.tier ~= 'cold' or state.version ~= tonumber(ARG.version) then return 0 end
+redis.call(
+  'HSET',
+  root .. 'entry:' .. id,
+  'body',
+  ARG.body,
+  'embedder',
+  ARG.embedder,
+  'vector',
+  ARG.vector
+)
 redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
 redis.call('ZADD', root .. 'indexed', 0, id)
 redis.call('ZREM', root .. 'review', id)
-state.tier, state.bytes = 'warm', #ARGV[4] + #ARGV[6]
+state.tier, state.bytes = 'warm', #ARG.body + #ARG.vector
 memory.update(id, state, true)
 return 1

@@ -5,9 +5,9 @@ KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1...]           ids, at most 50
 
-Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see lib/memory
+Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memory/lib/memory
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 --- @include lib/sizes
 local rows, bytes = {}, 0
 for at, id in ipairs(ARGV) do

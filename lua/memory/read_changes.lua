@@ -13,19 +13,23 @@ ARGV[1]  cursor      from the last call, or ''
 Returns  {status, cursor, ids}
          status      'done'; 'more' if further changes wait; 'lost', with the cursor of the newest change
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 local PAGE, EXPIRE_MAX = 500, 50
 local _, expired = pcall(memory.expire, EXPIRE_MAX) -- a server that takes no writes can still be searched
-if expired == EXPIRE_MAX then return { 'more', ARGV[1], {} } end
+if expired == EXPIRE_MAX then return { 'more', ARG.cursor, {} } end
 local key = KEYS[1] .. 'memory:changes'
 
-local function cursor(change) return change and change[1] .. ' ' .. table.concat(change[2], ' ') or '' end
+local function cursor(change)
+  return change and change[1] .. ' ' .. table.concat(change[2], ' ') or ''
+end
 
-local from = string.match(ARGV[1], '^%d+%-%d+')
+local from = string.match(ARG.cursor, '^%d+%-%d+')
 local changes = from and redis.call('XRANGE', key, from, '+', 'COUNT', PAGE) or {}
-if not from or cursor(changes[1]) ~= ARGV[1] then
+if not from or cursor(changes[1]) ~= ARG.cursor then
   return { 'lost', cursor(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1]), {} }
 end
 local ids = {}
-for at = 2, #changes do ids[at - 1] = changes[at][2][1] end
+for at = 2, #changes do
+  ids[at - 1] = changes[at][2][1]
+end
 return { #changes == PAGE and 'more' or 'done', cursor(changes[#changes]), ids }

@@ -6,15 +6,15 @@ KEYS[1]  root        prefix of every key of the shard
 ARGV[1]  epoch       of the leader
 ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might be gone
 ARGV[3]  last_id     where the next page begins; '' at the end
-ARGV[4...]           id and state of each, see lib/memory; at most 50
+ARGV[4...]           id and state of each, see memory/lib/memory; at most 50
 
 Returns  how many were restored
 ]]
 --- @include lib/epoch
---- @include lib/memory
-local stale = stale_epoch_error(ARGV[1])
+--- @include memory/lib/memory
+local stale = stale_epoch_error(ARG.epoch)
 if stale then return stale end
-if now > tonumber(ARGV[2]) then return 0 end
+if now > tonumber(ARG.deadline_ms) then return 0 end
 local known, restored = memory.root .. 'known', 0
 for at = 4, #ARGV, 2 do
   local id = ARGV[at]
@@ -29,9 +29,9 @@ for at = 4, #ARGV, 2 do
   end
 end
 local store = memory.root .. 'store'
-if ARGV[3] == '' then
+if ARG.last_id == '' then
   redis.call('HDEL', store, 'restore_after')
 else
-  redis.call('HSET', store, 'restore_after', ARGV[3])
+  redis.call('HSET', store, 'restore_after', ARG.last_id)
 end
 return restored

@@ -8,13 +8,13 @@ ARGV[2...]           id and vector of each entry; at most 50
 
 Returns  0 if they are stored, else the limit in bytes that they would exceed
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 if not memory.fits(#table.concat(ARGV), 0) then return memory.limit() end
 for at = 2, #ARGV, 2 do
   local id = ARGV[at]
   local key, state = memory.root .. 'entry:' .. id, memory.live(id)
   if state and redis.pcall('HEXISTS', key, 'body') == 1 then
-    redis.call('HSET', key, 'embedder', ARGV[1], 'vector', ARGV[at + 1])
+    redis.call('HSET', key, 'embedder', ARG.embedder, 'vector', ARGV[at + 1])
     state.bytes = redis.call('HSTRLEN', key, 'body') + #ARGV[at + 1]
     memory.update(id, state, true)
   end

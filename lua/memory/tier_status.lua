@@ -9,10 +9,19 @@ Returns  {identity, shown, now_ms, used, warm, dropped, used_bytes, limit_bytes}
          dropped     cold entries that were deleted for want of a store
          used_bytes, limit_bytes  of the memory's share of maxmemory; 0 without that
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 local root = memory.root
 local used = redis.call('EXISTS', root .. 'known', root .. 'forgotten', root .. 'store')
 if used == 0 then return { '', '', now, 0, 0, 0, 0, 0 } end
 local store = redis.call('HMGET', root .. 'store', 'identity', 'shown')
 local warm = redis.call('ZCARD', root .. 'warm')
-return { store[1] or '', store[2] or '', now, 1, warm, memory.total('dropped'), memory.used(), memory.limit() }
+return {
+  store[1] or '',
+  store[2] or '',
+  now,
+  1,
+  warm,
+  memory.total('dropped'),
+  memory.used(),
+  memory.limit(),
+}

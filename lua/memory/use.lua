@@ -13,17 +13,17 @@ ARGV[5...]           id, version and tier of each result, best first; at most 50
 
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]
---- @include lib/memory
-local nonce, limit, rows = ARGV[1], tonumber(ARGV[2]), {}
+--- @include memory/lib/memory
+local nonce, limit, rows = ARG.nonce, tonumber(ARG.limit), {}
 local counts = nonce ~= '' and not memory.earlier_result(nonce)
 if counts then memory.keep_result(nonce, 0) end
 for at = 5, #ARGV, 3 do
   if #rows == limit then break end
   local id = ARGV[at]
   local state = memory.live(id)
-  local is_wanted = string.find(ARGV[4], state and state.tier or 'cold', 1, true)
+  local is_wanted = string.find(ARG.tiers, state and state.tier or 'cold', 1, true)
   if is_wanted and tonumber(ARGV[at + 1]) > memory.forgotten(id) then
-    if state and (state.superseded_by == '' or ARGV[3] == '1') then
+    if state and (state.superseded_by == '' or ARG.superseded == '1') then
       if counts then
         state.uses, state.used_ms = state.uses + 1, now
         memory.write(id, state)

@@ -12,14 +12,16 @@ Returns  1
          an error STOPPED <who and why>: the fleet is read-only and the item was not removed, nothing was changed
 ]]
 --- @include lib/read_only
---- @include lib/plan_runs
-local refused = ARGV[4] == '' and read_only_error()
+--- @include plan_runs/lib/plan_runs
+local refused = ARG.removed == '' and read_only_error()
 if refused then return refused end
 local REMEMBERED_S = 86400
-local id, entry = run_of(ARGV[2])
-if id == ARGV[3] then
-  redis.call('HDEL', runs_key, 'item:' .. ARGV[2], ARGV[3])
-  redis.call('ZREM', starts_key, ARGV[2])
-  if ARGV[4] == '1' then redis.call('SET', removed_key(ARGV[2], entry), '1', 'EX', REMEMBERED_S) end
+local id, entry = run_of(ARG.item)
+if id == ARG.run then
+  redis.call('HDEL', runs_key, 'item:' .. ARG.item, ARG.run)
+  redis.call('ZREM', starts_key, ARG.item)
+  if ARG.removed == '1' then
+    redis.call('SET', removed_key(ARG.item, entry), '1', 'EX', REMEMBERED_S)
+  end
 end
 return 1

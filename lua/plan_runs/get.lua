@@ -7,14 +7,16 @@ ARGV[1]  plan      its name
 ARGV[2...]         items, at most 100
 
 Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left}, ...}  for those that have a run
-         entry, outcome      see lib/plan_runs
+         entry, outcome      see plan_runs/lib/plan_runs
          status, progress    of a task: the first bytes of its record, and what it has reported
          due_ms              when a delayed task becomes ready
          state, total, left  of a flow
          each is "" when it does not exist
 ]]
---- @include lib/plan_runs
-local function text_of(value) return type(value) == 'string' and value or '' end
+--- @include plan_runs/lib/plan_runs
+local function text_of(value)
+  return type(value) == 'string' and value or ''
+end
 
 local reply = {}
 for i = 2, #ARGV do
@@ -22,11 +24,15 @@ for i = 2, #ARGV do
   if id then
     local flow = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. id, 'state', 'total', 'left')
     reply[#reply + 1] = {
-      ARGV[i], entry, text_of(redis.call('HGET', runs_key, id)),
+      ARGV[i],
+      entry,
+      text_of(redis.call('HGET', runs_key, id)),
       text_of(redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 400)),
       text_of(redis.pcall('GET', KEYS[1] .. 'progress:' .. id)),
       text_of(redis.pcall('ZSCORE', KEYS[1] .. 'due', id)),
-      text_of(flow[1]), text_of(flow[2]), text_of(flow[3]),
+      text_of(flow[1]),
+      text_of(flow[2]),
+      text_of(flow[3]),
     }
   end
 end

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  plan      its name
 ARGV[2]  item      its id
 ARGV[3]  replaces  "" or the id of the item's run, which is replaced if it has ended
-ARGV[4]  entry     the new run, see lib/plan_runs
+ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
 ARGV[5...]         the arguments of flows/start
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
@@ -14,11 +14,11 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
          {"no-item"}      this incarnation of the item was removed
          else as flows/start
 ]]
---- @include lib/start_flow
---- @include lib/plan_runs
+--- @include flows/lib/start_flow
+--- @include plan_runs/lib/plan_runs
 local function link_to_item()
-  redis.call('HSET', KEYS[1] .. 'flow:' .. ARGV[5], 'plan', ARGV[1])
-  store_run(ARGV[2], ARGV[4], now)
+  redis.call('HSET', KEYS[1] .. 'flow:' .. ARGV[5], 'plan', ARG.plan)
+  store_run(ARG.item, ARG.entry, now)
 end
 
-return refuse_start(ARGV[2], ARGV[3], ARGV[4]) or start_flow(link_to_item, unpack(ARGV, 5))
+return refuse_start(ARG.item, ARG.replaces, ARG.entry) or start_flow(link_to_item, unpack(ARGV, 5))

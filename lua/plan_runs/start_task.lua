@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  plan      its name
 ARGV[2]  item      its id
 ARGV[3]  replaces  "" or the id of the item's run, which is replaced if it has ended
-ARGV[4]  entry     the new run, see lib/plan_runs
+ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
 ARGV[5...]         the arguments of tasks/enqueue for one task without a unique key
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing was changed
@@ -16,10 +16,11 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
 ]]
 local requests_at, make_room = 5, nil
 --- @include lib/read_only
---- @include lib/create_tasks
---- @include lib/plan_runs
-local refused = refuse_start(ARGV[2], ARGV[3], ARGV[4]) or ignore_read_only == '' and read_only_error()
+--- @include tasks/lib/create_tasks
+--- @include plan_runs/lib/plan_runs
+local refused = refuse_start(ARG.item, ARG.replaces, ARG.entry)
+  or ignore_read_only == '' and read_only_error()
 if refused then return refused end
 local answer = create_tasks()
-if answer[1] == 'ok' and answer[2] == '+' then store_run(ARGV[2], ARGV[4], now) end
+if answer[1] == 'ok' and answer[2] == '+' then store_run(ARG.item, ARG.entry, now) end
 return answer

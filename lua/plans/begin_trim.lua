@@ -12,12 +12,21 @@ Returns  1: the caller makes it | 0: another replica does, or has done so
 
 The lease only saves work. When it has ended another replica starts too, and the first to finish wins.
 ]]
---- @include lib/plan
+--- @include plans/lib/plan
 --- @include lib/read_only
-if plan.id ~= ARGV[2] or (plan.snapshot or '') ~= ARGV[3] then return 0 end
+if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end
 local left_ms = plan_number('trim_until') - now
-if plan.trimmer ~= ARGV[4] and left_ms > 0 and left_ms <= TRIM_LEASE_MS then return 0 end
+if plan.trimmer ~= ARG.snapshot and left_ms > 0 and left_ms <= TRIM_LEASE_MS then return 0 end
 local refused = read_only_error()
 if refused then return refused end
-redis.call('HSET', plan_key, 'sealed', '1', 'trimmer', ARGV[4], 'trim_until', whole(now + TRIM_LEASE_MS))
+redis.call(
+  'HSET',
+  plan_key,
+  'sealed',
+  '1',
+  'trimmer',
+  ARG.snapshot,
+  'trim_until',
+  whole(now + TRIM_LEASE_MS)
+)
 return 1

@@ -12,19 +12,44 @@ Returns  1: they differ | 0: they are equal, it is the first, or the plan has ch
 
 The first difference at a position is the event plan-diverged.
 ]]
---- @include lib/plan
+--- @include plans/lib/plan
 --- @include lib/event
-if not plan.id or last_position() ~= ARGV[2] then return 0 end
-if plan.digest_position ~= ARGV[2] or not plan.digest then
-  redis.call('HSET', plan_key, 'digest_position', ARGV[2], 'digest', ARGV[3], 'digest_by', ARGV[4])
+if not plan.id or last_position() ~= ARG.position then return 0 end
+if plan.digest_position ~= ARG.position or not plan.digest then
+  redis.call(
+    'HSET',
+    plan_key,
+    'digest_position',
+    ARG.position,
+    'digest',
+    ARG.digest,
+    'digest_by',
+    ARG.by
+  )
   return 0
 end
-if plan.digest == ARGV[3] then return 0 end
-if plan.digest_reported ~= ARGV[2] then
-  redis.call('HSET', plan_key, 'digest_reported', ARGV[2])
-  redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
-    'plan-diverged - - ' .. (plan.digest_by or '?') .. ' has ' .. string.sub(plan.digest, 1, 12) .. ', '
-    .. ARGV[4] .. ' has ' .. string.sub(ARGV[3], 1, 12) .. '\n' .. ARGV[1])
+if plan.digest == ARG.digest then return 0 end
+if plan.digest_reported ~= ARG.position then
+  redis.call('HSET', plan_key, 'digest_reported', ARG.position)
+  redis.pcall(
+    'XADD',
+    KEYS[1] .. 'events',
+    'MAXLEN',
+    '~',
+    EVENT_ENTRIES_MAX,
+    '*',
+    'e',
+    'plan-diverged - - '
+      .. (plan.digest_by or '?')
+      .. ' has '
+      .. string.sub(plan.digest, 1, 12)
+      .. ', '
+      .. ARG.by
+      .. ' has '
+      .. string.sub(ARG.digest, 1, 12)
+      .. '\n'
+      .. ARG.name
+  )
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event plan-diverged', 1)
 end
 return 1

@@ -13,18 +13,31 @@ Returns  {trim_after, window_ms}, as they are stored; 0 for the default
 A plan that was deleted is not created again with the same id.
 ]]
 --- @include lib/layout
---- @include lib/plan
+--- @include plans/lib/plan
 --- @include lib/read_only
 if not plan.id then
-  if ARGV[2] == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARGV[2]) == 1 then return { 0, 0 } end
+  if ARG.id == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then
+    return { 0, 0 }
+  end
   local refused = read_only_error()
   if refused then return refused end
-  redis.call('ZADD', KEYS[1] .. 'plans', 0, ARGV[1])
-  plan.window = ARGV[4]
-  redis.call('HSET', plan_key, 'id', ARGV[2], 'created', whole(now), 'updated', whole(now), 'window', plan.window)
+  redis.call('ZADD', KEYS[1] .. 'plans', 0, ARG.name)
+  plan.window = ARG.window_ms
+  redis.call(
+    'HSET',
+    plan_key,
+    'id',
+    ARG.id,
+    'created',
+    whole(now),
+    'updated',
+    whole(now),
+    'window',
+    plan.window
+  )
 end
-if ARGV[3] ~= '0' and ARGV[3] ~= plan.trim_after then
-  plan.trim_after = ARGV[3]
+if ARG.trim_after ~= '0' and ARG.trim_after ~= plan.trim_after then
+  plan.trim_after = ARG.trim_after
   redis.call('HSET', plan_key, 'trim_after', plan.trim_after)
 end
 return { plan_number('trim_after'), plan_number('window') }

@@ -10,13 +10,22 @@ Returns  nothing
 
 Its id is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis has lost.
 ]]
---- @include lib/plan
+--- @include plans/lib/plan
 local REMEMBERED_S = 90 * 86400
-if (plan.id or '') ~= ARGV[2] then return nil end
+if (plan.id or '') ~= ARG.id then return nil end
 redis.call('UNLINK', plan_key, deltas_key, KEYS[1] .. 'plan-snapshot:' .. (plan.snapshot or ''))
-for _, kind in ipairs({ 'conflicts', 'conflict-ids', 'old-conflict-ids', 'runs', 'starts', 'refreshed' }) do
-  redis.call('UNLINK', KEYS[1] .. 'plan-' .. kind .. ':' .. ARGV[1])
+for _, kind in ipairs({
+  'conflicts',
+  'conflict-ids',
+  'old-conflict-ids',
+  'runs',
+  'starts',
+  'refreshed',
+}) do
+  redis.call('UNLINK', KEYS[1] .. 'plan-' .. kind .. ':' .. ARG.name)
 end
-redis.call('ZREM', KEYS[1] .. 'plans', ARGV[1])
-if ARGV[2] ~= '' then redis.call('SET', KEYS[1] .. 'plan-deleted:' .. ARGV[2], '1', 'EX', REMEMBERED_S) end
+redis.call('ZREM', KEYS[1] .. 'plans', ARG.name)
+if ARG.id ~= '' then
+  redis.call('SET', KEYS[1] .. 'plan-deleted:' .. ARG.id, '1', 'EX', REMEMBERED_S)
+end
 return nil

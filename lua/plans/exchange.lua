@@ -19,17 +19,22 @@ Returns  {verdict, id, generation, snapshot, its bytes, sealed: 0 | 1, last posi
 A repeat finds its delta in the page and stores nothing. Beyond the page it stores a copy, which replicas ignore.
 ]]
 --- @include lib/layout
---- @include lib/plan
+--- @include plans/lib/plan
 --- @include lib/read_only
 local PAGE_ENTRIES, PAGE_BYTES, STREAM_BYTES, TRIM_AFTER = 256, 262144, 2097152, 5000
-if plan.id ~= ARGV[2] then
-  if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARGV[2]) == 1 then return { 'deleted' } end
+if plan.id ~= ARG.id then
+  if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then return { 'deleted' } end
   if not plan.id then return { 'missing' } end
 end
-local verdict, position, known, delta, last = 'read', ARGV[4], ARGV[5], ARGV[6], last_position()
-if (plan.snapshot or '') ~= ARGV[3] then
+local verdict, position, known, delta, last =
+  'read', ARG.after, ARG.known, ARG.delta, last_position()
+if (plan.snapshot or '') ~= ARG.base then
   verdict, position, delta = 'trimmed', '0-0', ''
-elseif known ~= last and known ~= '0-0' and #redis.call('XRANGE', deltas_key, known, known) == 0 then
+elseif
+  known ~= last
+  and known ~= '0-0'
+  and #redis.call('XRANGE', deltas_key, known, known) == 0
+then
   verdict, position, delta = 'lost', '0-0', ''
 end
 
@@ -39,7 +44,11 @@ while position ~= last and entries < PAGE_ENTRIES and bytes < PAGE_BYTES do
     local stored = entry[2][2]
     position, bytes = entry[1], bytes + #stored
     if stored ~= '' then
-      if stored == delta then verdict = 'stored' else page[#page + 1] = stored end
+      if stored == delta then
+        verdict = 'stored'
+      else
+        page[#page + 1] = stored
+      end
     end
   end
   entries = entries + 4
@@ -51,12 +60,24 @@ if delta ~= '' and verdict == 'read' and not plan.sealed then
   local appended = append_delta(last, delta)
   if position == last then position = appended end
   verdict, last = 'stored', appended
-  local edits, total = plan_number('edits') + tonumber(ARGV[7]), plan_number('bytes') + #delta
+  local edits, total = plan_number('edits') + tonumber(ARG.edits), plan_number('bytes') + #delta
   redis.call('HSET', plan_key, 'edits', whole(edits), 'bytes', whole(total), 'updated', whole(now))
-  if edits >= plan_number('trim_after', TRIM_AFTER) or total >= math.max(STREAM_BYTES, plan_number('size')) then
+  if
+    edits >= plan_number('trim_after', TRIM_AFTER)
+    or total >= math.max(STREAM_BYTES, plan_number('size'))
+  then
     plan.sealed = '1'
     redis.call('HSET', plan_key, 'sealed', '1')
   end
 end
-return { verdict, plan.id, plan_number('generation'), plan.snapshot or '', plan_number('size'),
-  plan.sealed and 1 or 0, last, position, page }
+return {
+  verdict,
+  plan.id,
+  plan_number('generation'),
+  plan.snapshot or '',
+  plan_number('size'),
+  plan.sealed and 1 or 0,
+  last,
+  position,
+  page,
+}

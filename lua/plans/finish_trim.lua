@@ -13,20 +13,35 @@ ARGV[7]  size       its bytes
 
 Returns  1: it is the plan's snapshot | 0: it is outdated or incomplete, and was deleted
 ]]
---- @include lib/plan
-if plan.snapshot == ARGV[4] then return 1 end
-local staged = KEYS[1] .. 'plan-snapshot:' .. ARGV[4]
-if plan.id ~= ARGV[2] or (plan.snapshot or '') ~= ARGV[3] or last_position() ~= ARGV[5]
-  or redis.call('HLEN', staged) ~= tonumber(ARGV[6]) then
+--- @include plans/lib/plan
+if plan.snapshot == ARG.snapshot then return 1 end
+local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot
+if
+  plan.id ~= ARG.id
+  or (plan.snapshot or '') ~= ARG.base
+  or last_position() ~= ARG.position
+  or redis.call('HLEN', staged) ~= tonumber(ARG.chunks)
+then
   redis.call('UNLINK', staged)
   return 0
 end
-local ids, old_ids = KEYS[1] .. 'plan-conflict-ids:' .. ARGV[1], KEYS[1] .. 'plan-old-conflict-ids:' .. ARGV[1]
-redis.call('UNLINK', deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARGV[3])
+local ids, old_ids =
+  KEYS[1] .. 'plan-conflict-ids:' .. ARG.name, KEYS[1] .. 'plan-old-conflict-ids:' .. ARG.name
+redis.call('UNLINK', deltas_key, old_ids, KEYS[1] .. 'plan-snapshot:' .. ARG.base)
 if redis.call('EXISTS', ids) == 1 then redis.call('RENAME', ids, old_ids) end
 redis.call('PERSIST', staged)
 redis.call('HDEL', plan_key, 'sealed', 'trimmer', 'trim_until', 'edits', 'bytes')
-redis.call('HSET', plan_key, 'snapshot', ARGV[4], 'size', ARGV[7], 'updated', whole(now),
-  'generation', whole(plan_number('generation') + 1))
-append_delta(ARGV[5], '') -- wakes the replicas
+redis.call(
+  'HSET',
+  plan_key,
+  'snapshot',
+  ARG.snapshot,
+  'size',
+  ARG.size,
+  'updated',
+  whole(now),
+  'generation',
+  whole(plan_number('generation') + 1)
+)
+append_delta(ARG.position, '') -- wakes the replicas
 return 1

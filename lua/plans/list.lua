@@ -6,12 +6,22 @@ KEYS[1]  root       prefix of every key of the shard
 ARGV[1]  after      the last name of the previous page; "" at first
 ARGV[2]  limit      1 to 200
 
-Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see lib/plan
+Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see plans/lib/plan
 ]]
-local found, from = {}, ARGV[1] == '' and '-' or '(' .. ARGV[1]
-for at, name in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'plans', from, '+', 'LIMIT', 0, ARGV[2])) do
-  local fields = redis.pcall('HMGET', KEYS[1] .. 'plan:' .. name,
-    'created', 'updated', 'generation', 'size', 'bytes', 'conflicts')
+local found, from = {}, ARG.after == '' and '-' or '(' .. ARG.after
+for at, name in
+  ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'plans', from, '+', 'LIMIT', 0, ARG.limit))
+do
+  local fields = redis.pcall(
+    'HMGET',
+    KEYS[1] .. 'plan:' .. name,
+    'created',
+    'updated',
+    'generation',
+    'size',
+    'bytes',
+    'conflicts'
+  )
   local deltas = redis.pcall('XLEN', KEYS[1] .. 'plan-deltas:' .. name)
   found[at] = { name, type(deltas) == 'number' and deltas or 0, fields.err and {} or fields }
 end

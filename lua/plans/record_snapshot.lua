@@ -15,11 +15,13 @@ A row stays until its entry is forgotten, so the next caller completes the work 
 always stays, and the latest of each plan goes last.
 ]]
 local key, SURPLUS_MAX = KEYS[1] .. 'memory:plan-snapshots', 100
-local per_plan, kept_max, room = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
-for at = 5, #ARGV do redis.call('ZREM', key, ARGV[at]) end
-if ARGV[1] ~= '' then
+local per_plan, kept_max, room = tonumber(ARG.per_plan), tonumber(ARG.kept_max), tonumber(ARG.room)
+for at = 5, #ARGV do
+  redis.call('ZREM', key, ARGV[at])
+end
+if ARG.row ~= '' then
   local last = tonumber(redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2] or 0) or 0
-  redis.call('ZADD', key, 'NX', string.format('%.0f', last + 1), ARGV[1])
+  redis.call('ZADD', key, 'NX', string.format('%.0f', last + 1), ARG.row)
 end
 
 -- by_rank[1] has the latest snapshot of each plan, by_rank[2] the one before it, and so on
@@ -33,7 +35,9 @@ end
 for rank, rows in ipairs(by_rank) do
   for _, row in ipairs(rows) do
     room, kept = room - tonumber(string.match(row, ' (%d+)$') or 0), kept + 1
-    if kept > 1 and (rank > per_plan or kept > kept_max or room < 0) then table.insert(surplus, row) end
+    if kept > 1 and (rank > per_plan or kept > kept_max or room < 0) then
+      table.insert(surplus, row)
+    end
     if #surplus == SURPLUS_MAX then return surplus end
   end
 end

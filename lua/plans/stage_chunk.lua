@@ -12,11 +12,13 @@ ARGV[6]  chunk      at most 256 KiB
 
 Returns  1 | 0: the plan was trimmed or deleted meanwhile
 ]]
---- @include lib/plan
+--- @include plans/lib/plan
 local STAGED_MS = 60000
-if plan.id ~= ARGV[2] or (plan.snapshot or '') ~= ARGV[3] then return 0 end
-local staged = KEYS[1] .. 'plan-snapshot:' .. ARGV[4]
-redis.call('HSET', staged, ARGV[5], ARGV[6])
+if plan.id ~= ARG.id or (plan.snapshot or '') ~= ARG.base then return 0 end
+local staged = KEYS[1] .. 'plan-snapshot:' .. ARG.snapshot
+redis.call('HSET', staged, ARG.number, ARG.chunk)
 redis.call('PEXPIRE', staged, STAGED_MS)
-if plan.trimmer == ARGV[4] then redis.call('HSET', plan_key, 'trim_until', whole(now + TRIM_LEASE_MS)) end
+if plan.trimmer == ARG.snapshot then
+  redis.call('HSET', plan_key, 'trim_until', whole(now + TRIM_LEASE_MS))
+end
 return 1

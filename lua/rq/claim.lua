@@ -24,16 +24,17 @@ Of each queue, tasks that lost their worker come first. A job that leaves RQ's l
 once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
 ]]
 local function claim()
---- @include lib/finalize_task
---- @include lib/promote
---- @include lib/grant_claims
+  --- @include tasks/lib/finalize_task
+  --- @include tasks/lib/promote
+  --- @include tasks/lib/grant_claims
   local DROPPED_MAX, DESCRIPTION_MAX, STARTED_S = 100, 200, 90
   local empty, dropped, not_lists = {}, {}, {}
 
   -- Cuts a text without splitting a UTF-8 character.
   local function shorten(text)
     if #text <= DESCRIPTION_MAX then return text end
-    return string.gsub(string.sub(text, 1, DESCRIPTION_MAX), '[\194-\244][\128-\191]*$', '') .. '...'
+    return string.gsub(string.sub(text, 1, DESCRIPTION_MAX), '[\194-\244][\128-\191]*$', '')
+      .. '...'
   end
 
   -- RQ has requeued the job, so its last task is no dead letter any more.
@@ -42,13 +43,16 @@ local function claim()
   end
 
   local function create_task(job_id, spec, name, started)
-    local key = ARGV[4] .. job_id
+    local key = ARG.jobs .. job_id
     local fields = redis.pcall('HMGET', key, 'description', 'enqueued_at', 'coordq_task')
     local args = cjson.encode({
-      job = job_id, queue = name, description = shorten(fields[1] or ''), enqueued_at = shorten(fields[2] or ''),
+      job = job_id,
+      queue = name,
+      description = shorten(fields[1] or ''),
+      enqueued_at = shorten(fields[2] or ''),
     })
     local task = parse_record('q1\n' .. spec .. '\n' .. args)
-    task.id = ARGV[2]
+    task.id = ARG.id
     delete_dead_letter(fields[3])
     redis.pcall('HSET', key, 'status', 'started', 'coordq_task', task.id)
     redis.call('PERSIST', key) -- its ttl limits the time in the queue only
@@ -67,7 +71,9 @@ local function claim()
         table.insert(job_id and not_lists or empty, list)
         return nil
       end
-      if redis.call('EXISTS', ARGV[4] .. job_id) == 1 then return create_task(job_id, spec, name, started) end
+      if redis.call('EXISTS', ARG.jobs .. job_id) == 1 then
+        return create_task(job_id, spec, name, started)
+      end
       dropped[#dropped + 1] = shorten(job_id)
     end
   end
@@ -76,20 +82,24 @@ local function claim()
     for at = 6, #ARGV, 4 do
       local queue, name = string.match(ARGV[at], '^([^ ]+) ([^ ]+)')
       if not get_queue_settings(queue).paused then
-        local task = choose_tasks(queue, ' ' .. name .. ' ', 1, ARGV[1])[1] or take_job(unpack(ARGV, at, at + 3))
+        local task = choose_tasks(queue, ' ' .. name .. ' ', 1, ARG.claimant)[1]
+          or take_job(unpack(ARGV, at, at + 3))
         if task or #dropped >= DROPPED_MAX then return task end
       end
     end
   end
 
-  local granted = find_previous_grant(ARGV[1], ARGV[2])
-  local suspended = redis.call('EXISTS', ARGV[5])
+  local granted = find_previous_grant(ARG.claimant, ARG.id)
+  local suspended = redis.call('EXISTS', ARG.suspended)
   -- the record exists if this call is repeated after its grant was forgotten
-  if not granted and suspended + redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 't:' .. ARGV[2]) == 0 then
+  if
+    not granted
+    and suspended + redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 't:' .. ARG.id) == 0
+  then
     -- If this key has a wrong type, fail now: after LPOP the error would lose a job.
     redis.call('ZCARD', KEYS[1] .. 'lease')
     promote()
-    granted = grant_claims({ (next_task()) }, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+    granted = grant_claims({ (next_task()) }, ARG.claimant, ARG.id, tonumber(ARG.lease_ms))
     flush_changes()
   end
   return { granted or {}, suspended, empty, dropped, not_lists }

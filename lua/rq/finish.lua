@@ -11,15 +11,15 @@ Returns  the state in which the task has ended (s, f or c) | "open": it has no o
 An outcome is a state's letter, followed by JSON as in tasks/finish. RQ's transaction for a job's result or failure also
 sets STRING rq-outcome:<id>. Whoever claims the task next, after a crash, finds it and does not run the job again.
 ]]
---- @include lib/finalize_task
-local id, fence = string.sub(ARGV[1], 1, 22), string.sub(ARGV[1], 24)
+--- @include tasks/lib/finalize_task
+local id, fence = string.sub(ARG.member, 1, 22), string.sub(ARG.member, 24)
 local task, key = load_record(id), KEYS[1] .. 'rq-outcome:' .. id
 if not task or task.fence ~= fence then return 'stale' end
 if string.find('sfc', task.state, 1, true) then return task.state end
-local state, body = string.match(redis.call('MGET', key)[1] or ARGV[2], '^([sfc])([^\n]+)$')
+local state, body = string.match(redis.call('MGET', key)[1] or ARG.default, '^([sfc])([^\n]+)$')
 if not state then return 'open' end
 -- ZREM is the first write: at maxmemory Redis allows it, and then also the script's later writes.
-if redis.call('ZREM', KEYS[1] .. 'lease', ARGV[1]) == 0 then return 'stale' end
+if redis.call('ZREM', KEYS[1] .. 'lease', ARG.member) == 0 then return 'stale' end
 redis.call('UNLINK', key)
 change_counter(task.queue, 'running', -1)
 end_task(task, state, body, state ~= 's' and string.match(body, '"reason":"([^"]*)"') or '')

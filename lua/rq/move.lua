@@ -22,20 +22,22 @@ Only the first 10,000 ids of a queue are searched. A call that is repeated finds
 ]]
 local requests_at, make_room = 10, nil
 --- @include lib/read_only
---- @include lib/create_tasks
+--- @include tasks/lib/create_tasks
 local SEARCH_MAX, DUE_MARGIN_S = 10000, 60
-local job, source, score = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local job, source, score = ARG.job, ARG.source, tonumber(ARG.score)
 
 local function is_unchanged()
-  local fields, at, count = ARGV[5], 1, 0
+  local fields, at, count = ARG.fields, 1, 0
   while at <= #fields do
     local name_bytes, value_bytes, name_at = string.match(fields, '^(%d+) (%d+) ()', at)
     local value_at = name_at + name_bytes
     at, count = value_at + value_bytes, count + 1
-    local value = redis.pcall('HGET', ARGV[6], string.sub(fields, name_at, value_at - 1))
+    local value = redis.pcall('HGET', ARG.hash, string.sub(fields, name_at, value_at - 1))
     if value ~= string.sub(fields, value_at, at - 1) then return false end
   end
-  if redis.call('HLEN', ARGV[6]) ~= count or redis.call('EXISTS', ARGV[7]) == 1 then return false end
+  if redis.call('HLEN', ARG.hash) ~= count or redis.call('EXISTS', ARG.dependents) == 1 then
+    return false
+  end
   if score then return tonumber(redis.call('ZSCORE', source, job)) == score end
   return redis.call('LPOS', source, job, 'MAXLEN', SEARCH_MAX) ~= false
 end
@@ -43,10 +45,16 @@ end
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[#ARGV - 1]) == 1 then return { 'ok', '+' } end
 if not is_unchanged() then return { 'changed' } end
 -- RQ's scheduler reads a job that is due by its own clock, and writes it back without looking again.
-if score and score <= now / 1000 + DUE_MARGIN_S and redis.call('EXISTS', ARGV[4]) == 1 then return { 'due' } end
+if score and score <= now / 1000 + DUE_MARGIN_S and redis.call('EXISTS', ARG.lock) == 1 then
+  return { 'due' }
+end
 local answer = ignore_read_only == '' and read_only_error() or create_tasks()
 if answer[1] == 'ok' and answer[2] == '+' then
-  if score then redis.call('ZREM', source, job) else redis.call('LREM', source, 1, job) end
-  redis.call('UNLINK', ARGV[6], ARGV[8], ARGV[9])
+  if score then
+    redis.call('ZREM', source, job)
+  else
+    redis.call('LREM', source, 1, job)
+  end
+  redis.call('UNLINK', ARG.hash, ARG.dependencies, ARG.results)
 end
 return answer

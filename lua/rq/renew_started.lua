@@ -12,13 +12,13 @@ RQ fails a job whose entry has expired. So each of the 200 oldest entries that e
 its job has an unfinished task.
 ]]
 --- @include lib/clock
---- @include lib/record
+--- @include tasks/lib/record
 local now_s, renewed = math.floor(now / 1000), 0
-for _, entry in ipairs(redis.call('ZRANGEBYSCORE', ARGV[2], 0, now_s + 30, 'LIMIT', 0, 200)) do
-  local id = redis.pcall('HGET', ARGV[1] .. string.match(entry, '^[^:]*'), 'coordq_task')
+for _, entry in ipairs(redis.call('ZRANGEBYSCORE', ARG.started, 0, now_s + 30, 'LIMIT', 0, 200)) do
+  local id = redis.pcall('HGET', ARG.jobs .. string.match(entry, '^[^:]*'), 'coordq_task')
   local task = type(id) == 'string' and load_record(id)
-  if task and (task.state == 'q' or task.state == 'r') then
-    renewed = renewed + redis.call('ZADD', ARGV[2], 'XX', 'CH', now_s + 90, entry)
+  if task and (task.state == STATE.READY or task.state == STATE.RUNNING) then
+    renewed = renewed + redis.call('ZADD', ARG.started, 'XX', 'CH', now_s + 90, entry)
   end
 end
 return renewed

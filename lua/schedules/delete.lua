@@ -9,5 +9,5 @@ Returns  1 when it was there, else 0
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local known = redis.call('ZREM', KEYS[1] .. 'schedules', ARGV[1])
-return math.max(known, redis.call('UNLINK', KEYS[1] .. 'schedule:' .. ARGV[1]))
+local known = redis.call('ZREM', KEYS[1] .. 'schedules', ARG.name)
+return math.max(known, redis.call('UNLINK', KEYS[1] .. 'schedule:' .. ARG.name))

@@ -13,7 +13,7 @@ ARGV[7]  words     the occurrence in words, for events
 ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
 ARGV[10] policy    which missed occurrences run: skip | one | all
-ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see lib/create_tasks for reject-now
+ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see tasks/lib/create_tasks for reject-now
 ARGV[12...]        the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it
@@ -32,13 +32,13 @@ A run by hand ignores pauses and earlier runs.
 local requests_at, make_room = 11, nil
 --- @include lib/epoch
 --- @include lib/leader_event
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 --- @include lib/read_only
---- @include lib/create_tasks
+--- @include tasks/lib/create_tasks
 local RUNS_MAX = 20
 local UNCHECKED_MAX_MS = 2000 -- a scheduler looks at a due schedule every second
-local epoch, name, words, missed = ARGV[1], ARGV[2], ARGV[7], tonumber(ARGV[8])
-local manual, id = ARGV[4] == '', ARGV[22]
+local epoch, name, words, missed = ARG.epoch, ARG.name, ARG.words, tonumber(ARG.missed)
+local manual, id = ARG.due_ms == '', ARGV[22]
 local key = KEYS[1] .. 'schedule:' .. name
 
 local function report(what, detail)
@@ -62,10 +62,12 @@ end
 -- Continues with the next occurrence.
 local function advance()
   if manual then return end
-  redis.call('ZADD', KEYS[1] .. 'schedules', ARGV[6], name)
+  redis.call('ZADD', KEYS[1] .. 'schedules', ARG.next_ms, name)
   if missed == 0 then return end
   redis.call('HINCRBY', key, 'missed', missed)
-  report_skipped(missed .. (id and ' before it' or ' with it') .. ' missed, because there was no leader')
+  report_skipped(
+    missed .. (id and ' before it' or ' with it') .. ' missed, because there was no leader'
+  )
 end
 
 local function skip(why)
@@ -76,16 +78,20 @@ local function skip(why)
 end
 
 local function record_run(runs)
-  local lines, amount = ARGV[5] .. ' ' .. id .. ' - ' .. now, 1
+  local lines, amount = ARG.slot_ms .. ' ' .. id .. ' - ' .. now, 1
   for line in string.gmatch(runs, '[^\n]+') do
-    if amount < RUNS_MAX then lines, amount = lines .. '\n' .. line, amount + 1 end
+    if amount < RUNS_MAX then
+      lines, amount = lines .. '\n' .. line, amount + 1
+    end
   end
-  redis.call('HSET', key, 'runs', lines, 'last', manual and now or ARGV[5])
+  redis.call('HSET', key, 'runs', lines, 'last', manual and now or ARG.slot_ms)
   redis.call('HINCRBY', key, 'fired', 1)
 end
 
 local function cancel_all(tasks)
-  for _, task in ipairs(tasks) do cancel_task(task, 'the next run of schedule ' .. name .. ' is due') end
+  for _, task in ipairs(tasks) do
+    cancel_task(task, 'the next run of schedule ' .. name .. ' is due')
+  end
   flush_changes()
 end
 
@@ -101,10 +107,10 @@ end
 -- Whether the occurrence waits for a run that has not ended. A missed one is never skipped. Besides, a run that was
 -- enqueued late gets as much time as it would have had, before it counts as overlapping.
 local function must_wait(runs, run)
-  local slot = tonumber(ARGV[5])
+  local slot = tonumber(ARG.slot_ms)
   local was_missed = slot <= update_missed_until(slot)
   if not run then return false end
-  if was_missed and ARGV[9] == 'skip' then return true end
+  if was_missed and ARG.overlap == 'skip' then return true end
   local run_slot, enqueued = string.match(runs, '(%d+) ' .. run.id .. ' %S+ (%d+)')
   return run_slot and run_slot ~= '0' and now - tonumber(enqueued) < slot - tonumber(run_slot)
 end
@@ -118,9 +124,13 @@ local function can_never_fit()
 end
 
 local function fire(runs)
-  local live = (manual or ARGV[9] == 'queue') and {} or live_runs(runs)
-  if ARGV[10] == 'all' and not manual and must_wait(runs, live[1]) then return { 'waiting', live[1].id } end
-  if #live > 0 and ARGV[9] == 'skip' then return skip('run ' .. live[1].id .. ' has not ended') end
+  local live = (manual or ARG.overlap == 'queue') and {} or live_runs(runs)
+  if ARG.policy == 'all' and not manual and must_wait(runs, live[1]) then
+    return { 'waiting', live[1].id }
+  end
+  if #live > 0 and ARG.overlap == 'skip' then
+    return skip('run ' .. live[1].id .. ' has not ended')
+  end
   local reply = create_tasks()
   if reply[2] == '-' and not manual and can_never_fit() then
     return skip('the task is larger than max_bytes of queue ' .. ARGV[13])
@@ -142,8 +152,10 @@ if refused then return refused end
 local stored = redis.call('HMGET', key, 'version', 'runs')
 local runs = stored[2] or ''
 if id and string.find(runs, ' ' .. id .. ' ', 1, true) then return { 'fired', id } end
-if stored[1] ~= ARGV[3] then return { 'changed' } end
-if not manual and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARGV[4] then return { 'changed' } end
+if stored[1] ~= ARG.version then return { 'changed' } end
+if not manual and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARG.due_ms then
+  return { 'changed' }
+end
 local blocked = read_only_error()
 if blocked then return blocked end
 if id then return fire(runs) end

@@ -14,7 +14,7 @@ Returns  {now_ms, next_ms, schedule, ...}: the time, when the next one is due th
          unless which is one
 ]]
 --- @include lib/clock
---- @include lib/record
+--- @include tasks/lib/record
 local function states_of(fields)
   local states = ''
   for i = 1, #fields, 2 do
@@ -29,20 +29,25 @@ local function states_of(fields)
 end
 
 local all, scores = KEYS[1] .. 'schedules', nil
-if ARGV[1] == 'one' then
-  local score = redis.call('ZSCORE', all, ARGV[2])
-  scores = score and { ARGV[2], score } or {}
-elseif ARGV[1] == 'due' then
-  scores = redis.call('ZRANGEBYSCORE', all, '-inf', now, 'WITHSCORES', 'LIMIT', ARGV[3], ARGV[4])
+if ARG.which == 'one' then
+  local score = redis.call('ZSCORE', all, ARG.name)
+  scores = score and { ARG.name, score } or {}
+elseif ARG.which == 'due' then
+  scores =
+    redis.call('ZRANGEBYSCORE', all, '-inf', now, 'WITHSCORES', 'LIMIT', ARG.offset, ARG.limit)
 else
-  scores = redis.call('ZRANGE', all, ARGV[3], ARGV[3] + ARGV[4] - 1, 'WITHSCORES')
+  scores = redis.call('ZRANGE', all, ARG.offset, ARG.offset + ARG.limit - 1, 'WITHSCORES')
 end
 local upcoming = redis.call('ZRANGEBYSCORE', all, '(' .. now, '+inf', 'WITHSCORES', 'LIMIT', 0, 1)
 local reply = { now, upcoming[2] or 'inf' }
 for i = 1, #scores, 2 do
   local fields = redis.pcall('HGETALL', KEYS[1] .. 'schedule:' .. scores[i])
   local states = ''
-  if fields.err then fields = '' elseif ARGV[1] == 'one' then states = states_of(fields) end
+  if fields.err then
+    fields = ''
+  elseif ARG.which == 'one' then
+    states = states_of(fields)
+  end
   reply[#reply + 1] = { scores[i], scores[i + 1], fields, states }
 end
 return reply

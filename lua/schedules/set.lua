@@ -18,24 +18,38 @@ Returns  {"ok", version}       also when an earlier call did it
 ZSET schedules ranks names by their next occurrence. HASH schedule:<name>: version, what, anchor, paused, added, kept;
 checked, missed_until (see schedules/fire);
 fired, skipped, missed (how often); last (occurrence), note (why one was skipped last), runs (the last ones, a line
-each, see lib/finalize_task). A new definition keeps the history.
+each, see tasks/lib/finalize_task). A new definition keeps the history.
 ]]
 --- @include lib/layout
 --- @include lib/clock
-local name, seen = ARGV[1], tonumber(ARGV[2])
+local name, seen = ARG.name, tonumber(ARG.seen)
 local key = KEYS[1] .. 'schedule:' .. name
 local facts = redis.call('HMGET', key, 'version', 'what', 'anchor', 'paused')
 local version = tonumber(facts[1] or 0) or 0
 if version ~= seen then
-  local same = facts[2] == ARGV[3] and facts[3] == ARGV[4] and facts[4] == ARGV[6]
+  local same = facts[2] == ARG.what and facts[3] == ARG.anchor and facts[4] == ARG.paused
   return { same and 'ok' or 'changed', version }
 end
 -- or an occurrence that has fired since would be due again
-if seen ~= 0 and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARGV[7] then return { 'changed', version } end
+if seen ~= 0 and redis.call('ZSCORE', KEYS[1] .. 'schedules', name) ~= ARG.seen_next then
+  return { 'changed', version }
+end
 -- versions are never reused, not even by a later schedule of the same name
 version = math.max(seen + 1, now_us)
-redis.call('ZADD', KEYS[1] .. 'schedules', ARGV[5], name)
-redis.call('HSET', key, 'version', string.format('%.0f', version), 'what', ARGV[3], 'anchor', ARGV[4],
-  'paused', ARGV[6], 'kept', ARGV[8])
+redis.call('ZADD', KEYS[1] .. 'schedules', ARG.next, name)
+redis.call(
+  'HSET',
+  key,
+  'version',
+  string.format('%.0f', version),
+  'what',
+  ARG.what,
+  'anchor',
+  ARG.anchor,
+  'paused',
+  ARG.paused,
+  'kept',
+  ARG.kept
+)
 redis.call('HSETNX', key, 'added', now)
 return { 'ok', version }

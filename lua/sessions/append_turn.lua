@@ -21,16 +21,17 @@ Returns  {verdict, detail, message}
          "unknown" | "closed", why | "stranger": the speaker does not participate | "absent", who of `to` does not |
          "conflict", the last turn | "not-yours", whose turn it is | "full", "turns" or "bytes"
 ]]
---- @include lib/session
-local speaker, to, asker = ARGV[3], ARGV[4], ARGV[7]
-local nonces_key = KEYS[1] .. 'bus:turn-nonces:' .. ARGV[1]
-local session = close_if_over(load_session(ARGV[1]))
+--- @include sessions/lib/session
+local speaker, to, asker = ARG.speaker, ARG.to, ARG.asker
+local nonces_key = KEYS[1] .. 'bus:turn-nonces:' .. ARG.session
+local session = close_if_over(load_session(ARG.session))
 local in_round = session and session.order == 'round-robin' and asker == '' and to == ''
-local nonce = speaker .. ' ' .. (in_round and string.match(ARGV[2], '^[^ ]*') or ARGV[2])
+local nonce = speaker .. ' ' .. (in_round and string.match(ARG.nonce, '^[^ ]*') or ARG.nonce)
 local previous = redis.call('HGET', nonces_key, nonce)
 if previous then
   local turn, message = string.match(previous, '^(%d+) (.*)$')
-  local asks_again = message ~= ARGV[6] and redis.call('HGET', nonces_key, '?' .. message) == 'failed'
+  local asks_again = message ~= ARG.message
+    and redis.call('HGET', nonces_key, '?' .. message) == 'failed'
   if not asks_again then return { 'ok', turn, message } end
 end
 
@@ -41,24 +42,45 @@ local function refusal()
   for name in string.gmatch(to, '[^ ]+') do
     if not is_participant(session.id, name) then return 'absent', name end
   end
-  local expected = tonumber(ARGV[5])
+  local expected = tonumber(ARG.expects)
   if expected >= 0 and expected ~= session.turn then return 'conflict', tostring(session.turn) end
   if in_round and session.next ~= speaker then return 'not-yours', session.next end
   if session.turn >= session.turns then return 'full', 'turns' end
-  if session.bytes + #ARGV[10] + #ARGV[11] > session.most then return 'full', 'bytes' end
+  if session.bytes + #ARG.header + #ARG.body > session.most then return 'full', 'bytes' end
 end
 
 local function add_reply()
   local REPLIES_MS, key = 60000, KEYS[1] .. 'bus:replies:' .. asker
-  redis.call('XADD', key, '*', 'a', ARGV[8], 'n', session.turn, 'w', 'last', 'f', speaker, 'b', ARGV[11],
-    'g', '@' .. speaker, 'd', ARGV[9])
+  redis.call(
+    'XADD',
+    key,
+    '*',
+    'a',
+    ARG.request,
+    'n',
+    session.turn,
+    'w',
+    'last',
+    'f',
+    speaker,
+    'b',
+    ARG.body,
+    'g',
+    '@' .. speaker,
+    'd',
+    ARG.delivery
+  )
   redis.call('PEXPIRE', key, REPLIES_MS)
-  redis.call('HSET', nonces_key, '?' .. ARGV[8], 'answered')
+  redis.call('HSET', nonces_key, '?' .. ARG.request, 'answered')
 end
 
 local verdict, detail = refusal()
 if verdict then return { verdict, detail, '' } end
-add_turn(session, speaker, asker ~= '' and '-' or to == '' and '*' or to, ARGV[10], ARGV[11])
-redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])
-if asker ~= '' then add_reply() elseif to == '' then pass_turn(session, speaker) end
-return { 'ok', tostring(session.turn), ARGV[6] }
+add_turn(session, speaker, asker ~= '' and '-' or to == '' and '*' or to, ARG.header, ARG.body)
+redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
+if asker ~= '' then
+  add_reply()
+elseif to == '' then
+  pass_turn(session, speaker)
+end
+return { 'ok', tostring(session.turn), ARG.message }

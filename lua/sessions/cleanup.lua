@@ -11,8 +11,8 @@ Returns  {closed, deleted, more}: how many of each, and 1 when there may be more
 -- first, as Redis allows it at maxmemory: above all a full Redis must be cleaned up
 redis.call('PERSIST', KEYS[1] .. 'bus:sessions')
 --- @include lib/epoch
---- @include lib/session
-local refused = stale_epoch_error(ARGV[1])
+--- @include sessions/lib/session
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local due_key, closed, deleted = KEYS[1] .. 'bus:sessions:due', 0, 0
 
@@ -22,24 +22,34 @@ local function delete_session(id)
     remove_from_session(id, string.sub(group, 2))
     budget = budget - 6
   end
-  redis.call('UNLINK', KEYS[1] .. 'bus:session:' .. id, KEYS[1] .. 'bus:participants:' .. id,
+  redis.call(
+    'UNLINK',
+    KEYS[1] .. 'bus:session:' .. id,
+    KEYS[1] .. 'bus:participants:' .. id,
     KEYS[1] .. 'bus:turn-nonces:' .. id,
-    KEYS[1] .. 'bus:channel-groups:~' .. id, KEYS[1] .. 'bus:s:n~' .. id)
+    KEYS[1] .. 'bus:channel-groups:~' .. id,
+    KEYS[1] .. 'bus:s:n~' .. id
+  )
   redis.call('ZREM', KEYS[1] .. 'bus:sessions', id)
   redis.call('ZREM', due_key, id)
   deleted = deleted + 1
 end
 
-local due = redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARGV[2])
+local due =
+  redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
   if budget <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
     delete_session(id)
   else
-    close_session(session, session['until'] > 0 and now >= session['until'] and 'deadline' or 'idle')
-    closed, budget = closed + 1, budget - 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id)
+    close_session(
+      session,
+      session['until'] > 0 and now >= session['until'] and 'deadline' or 'idle'
+    )
+    closed, budget =
+      closed + 1, budget - 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id)
   end
   budget = budget - 15
 end
-return { closed, deleted, (budget <= 0 or #due == tonumber(ARGV[2])) and 1 or 0 }
+return { closed, deleted, (budget <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }

@@ -8,8 +8,8 @@ ARGV[2]  why       for people
 
 Returns  "ok", also when it was closed before | "unknown"
 ]]
---- @include lib/session
-local session = load_session(ARGV[1])
+--- @include sessions/lib/session
+local session = load_session(ARG.session)
 if not session then return 'unknown' end
-if session.state == 'open' then close_session(session, ARGV[2]) end
+if session.state == 'open' then close_session(session, ARG.why) end
 return 'ok'

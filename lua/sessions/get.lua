@@ -16,20 +16,29 @@ Returns  {cursor, turns, fields, participants, positions}; {""} when there is no
 
 A session whose time is over is closed first.
 ]]
---- @include lib/session
+--- @include sessions/lib/session
 --- @include lib/pages
-close_if_over(load_session(ARGV[1]))
-local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARGV[1])
+close_if_over(load_session(ARG.session))
+local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARG.session)
 if #fields == 0 then return { '' } end
-local key, positions = KEYS[1] .. 'bus:s:n~' .. ARGV[1], {}
-local cursor, turns = read_entries('XRANGE', key, ARGV[4], '(' .. ARGV[2] .. '-0', ARGV[3])
-if ARGV[4] ~= '' then return { cursor, turns } end
+local key, positions = KEYS[1] .. 'bus:s:n~' .. ARG.session, {}
+local cursor, turns = read_entries('XRANGE', key, ARG.cursor, '(' .. ARG.after .. '-0', ARG.limit)
+if ARG.cursor ~= '' then return { cursor, turns } end
 local groups = redis.pcall('XINFO', 'GROUPS', key)
 for _, group in ipairs(groups.err and {} or groups) do
   local facts = {}
-  for i = 1, #group, 2 do facts[group[i]] = group[i + 1] end
+  for i = 1, #group, 2 do
+    facts[group[i]] = group[i + 1]
+  end
   local at = #positions
   positions[at + 1] = string.sub(facts.name, 2)
-  positions[at + 2], positions[at + 3] = string.match(facts['last-delivered-id'], '^%d+'), facts.pending
+  positions[at + 2], positions[at + 3] =
+    string.match(facts['last-delivered-id'], '^%d+'), facts.pending
 end
-return { cursor, turns, fields, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. ARGV[1]), positions }
+return {
+  cursor,
+  turns,
+  fields,
+  redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. ARG.session),
+  positions,
+}

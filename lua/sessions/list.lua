@@ -12,9 +12,9 @@ Returns  {{id, changed_ms, {field, value, ...}, participants}, ...}: participant
 A session whose time is over is reported as closed, also if nobody has closed it yet.
 ]]
 --- @include lib/clock
-local offset = tonumber(ARGV[2])
-local key = ARGV[1] == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARGV[1]
-local page, found = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARGV[3] - 1), {}
+local offset = tonumber(ARG.offset)
+local key = ARG.name == '' and 'bus:sessions' or 'bus:sessions:of:' .. ARG.name
+local page, found = redis.call('ZREVRANGE', KEYS[1] .. key, offset, offset + ARG.limit - 1), {}
 for i, id in ipairs(page) do
   local participants = 0
   for _, text in ipairs(redis.call('HVALS', KEYS[1] .. 'bus:participants:' .. id)) do
@@ -25,7 +25,11 @@ for i, id in ipairs(page) do
   for at = 1, due and tonumber(due) <= now and #fields or 0, 2 do
     if fields[at] == 'state' then fields[at + 1] = 'closed' end
   end
-  found[i] = { id, redis.call('ZSCORE', KEYS[1] .. 'bus:sessions', id) or '0',
-    fields.err and {} or fields, participants }
+  found[i] = {
+    id,
+    redis.call('ZSCORE', KEYS[1] .. 'bus:sessions', id) or '0',
+    fields.err and {} or fields,
+    participants,
+  }
 end
 return found

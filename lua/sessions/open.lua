@@ -22,19 +22,47 @@ Returns  {verdict, name}
 Opening it again by the same id has no effect.
 ]]
 --- @include lib/layout
---- @include lib/session
-local id = ARGV[1]
+--- @include sessions/lib/session
+local id = ARG.session
 if redis.call('EXISTS', KEYS[1] .. 'bus:session:' .. id) == 1 then return { 'ok', '' } end
-if (#ARGV - 10) / 2 > tonumber(ARGV[7]) then return { 'crowded', '' } end
+if (#ARGV - 10) / 2 > tonumber(ARG.people) then return { 'crowded', '' } end
 for at = 11, #ARGV, 2 do
   local refused = join_refusal(ARGV[at])
   if refused then return { refused, ARGV[at] } end
 end
-local until_ms = tonumber(ARGV[10])
-redis.call('HSET', KEYS[1] .. 'bus:session:' .. id, 'state', 'open', 'by', ARGV[2], 'about', ARGV[3], 'order', ARGV[4],
-  'turns', ARGV[5], 'most', ARGV[6], 'people', ARGV[7], 'idle', ARGV[8], 'ttl', ARGV[9],
-  'until', until_ms > 0 and string.format('%.0f', now + until_ms) or '0',
-  'opened', string.format('%.0f', now), 'turn', 0, 'bytes', 0, 'next', ARGV[11] or '')
+local until_ms = tonumber(ARG.until_ms)
+redis.call(
+  'HSET',
+  KEYS[1] .. 'bus:session:' .. id,
+  'state',
+  'open',
+  'by',
+  ARG.by,
+  'about',
+  ARG.about,
+  'order',
+  ARG.order,
+  'turns',
+  ARG.turns,
+  'most',
+  ARG.most,
+  'people',
+  ARG.people,
+  'idle',
+  ARG.idle_ms,
+  'ttl',
+  ARG.ttl_ms,
+  'until',
+  until_ms > 0 and string.format('%.0f', now + until_ms) or '0',
+  'opened',
+  string.format('%.0f', now),
+  'turn',
+  0,
+  'bytes',
+  0,
+  'next',
+  ARGV[11] or ''
+)
 local session = load_session(id)
 for at = 11, #ARGV, 2 do
   add_participant(session, ARGV[at], ARGV[at + 1], 0)

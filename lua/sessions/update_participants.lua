@@ -16,14 +16,17 @@ Returns  {verdict, detail}
 
 The others are told by turns of kind joined and left. When the last participant has left, the session is closed.
 ]]
---- @include lib/session
-local verb, name, role = ARGV[2], ARGV[3], ARGV[4]
-local session = close_if_over(load_session(ARGV[1]))
+--- @include sessions/lib/session
+local verb, name, role = ARG.verb, ARG.name, ARG.role
+local session = close_if_over(load_session(ARG.session))
 if not session then return { 'unknown', '' } end
 local participants_key = KEYS[1] .. 'bus:participants:' .. session.id
 local status = string.sub(redis.call('HGET', participants_key, name) or '-', 1, 1)
-if verb == 'l' and status == 'l' or verb == 'j' and status == 'j' or verb == 'i'
-  and (status == 'i' or status == 'j') then
+if
+  verb == 'l' and status == 'l'
+  or verb == 'j' and status == 'j'
+  or verb == 'i' and (status == 'i' or status == 'j')
+then
   return { 'ok', tostring(session.turn) }
 end
 if session.state ~= 'open' then return { 'closed', session.why } end
@@ -42,7 +45,10 @@ local function leave()
 end
 
 local function join()
-  if status ~= 'i' and #participants_of(session.id, 'j') + #participants_of(session.id, 'i') >= session.people then
+  if
+    status ~= 'i'
+    and #participants_of(session.id, 'j') + #participants_of(session.id, 'i') >= session.people
+  then
     return 'crowded'
   end
   if verb == 'i' then
@@ -55,8 +61,10 @@ local function join()
   end
   local refused = join_refusal(name)
   if refused then return refused end
-  add_participant(session, name, role, ARGV[5] == '1' and 0 or session.turn)
-  if session.next == '' then redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', name) end
+  add_participant(session, name, role, ARG.from == '1' and 0 or session.turn)
+  if session.next == '' then
+    redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', name)
+  end
   add_notice(session, 'joined', { name = name, role = role }, name)
   return 'ok'
 end

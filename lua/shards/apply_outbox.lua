@@ -10,22 +10,26 @@ Returns  {applied, {problem, ...}}
          applied   the number of the last of these entries
          problem   text about an entry that failed; it is skipped
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 local PROBED_MS = 60000
 local handlers = {}
 
-local function has_ended(task) return string.find('sfc', task.state, 1, true) end
-local function is_waiting(task) return task and (task.state == 'w' or task.state == 'p') end
+local function has_ended(task)
+  return string.find('sfc', task.state, 1, true)
+end
+local function is_waiting(task)
+  return task and (task.state == STATE.WAITING or task.state == STATE.SUSPENDED)
+end
 
--- Waits: see lib/remote_waits
+-- Waits: see shards/lib/remote_waits
 
 -- Returns a task, or the last of its alternatives that has taken over.
 local function load_current(id)
   local task = load_record(id)
   for _ = 1, 100 do
-    local other = task and task.state == 'f' and option(task, 'k')
+    local other = task and task.state == STATE.FAILED and option(task, OPTION.FALLBACK)
     other = other and load_record(other)
-    if not other or not string.find(other.flags, 'v', 1, true) then break end
+    if not other or not string.find(other.flags, FLAG.RUNS_AS_FALLBACK, 1, true) then break end
     task = other
   end
   return task
@@ -42,7 +46,9 @@ function handlers.watch(parent, child, policy, again)
   if is_waiting(task) then get_waits().probe_sender('')(child, { task.id }) end
 end
 
-function handlers.unwatch(parent, child) get_waits().remove_edge(parent, child .. 'aw@' .. parent) end
+function handlers.unwatch(parent, child)
+  get_waits().remove_edge(parent, child .. 'aw@' .. parent)
+end
 
 function handlers.ended(parent, child, ended)
   local edge = get_waits().take_remote(parent, child)
@@ -52,49 +58,80 @@ end
 -- behind: ids, each of which waits for the next; `child` waits for the first, and the search began at the last.
 function handlers.probe(child, behind, search)
   local origin = string.sub(behind, -22)
-  if redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, 22)) == 0 then return end
+  if redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, 22)) == 0 then
+    return
+  end
   if not is_waiting(load_record(child)) then return end
-  if not redis.call('SET', KEYS[1] .. 'probed:' .. search .. origin .. child, 1, 'NX', 'PX', PROBED_MS) then return end
+  if
+    not redis.call(
+      'SET',
+      KEYS[1] .. 'probed:' .. search .. origin .. child,
+      1,
+      'NX',
+      'PX',
+      PROBED_MS
+    )
+  then
+    return
+  end
   local path = child == origin and { child }
-    or get_waits().find_path(child, { [origin] = true }, nil, get_waits().probe_sender(' ' .. behind, search))
+    or get_waits().find_path(
+      child,
+      { [origin] = true },
+      nil,
+      get_waits().probe_sender(' ' .. behind, search)
+    )
   local task = path and load_record(origin)
   if not is_waiting(task) then return end
   table.remove(path, 1)
-  for id in string.gmatch(behind, '%w+') do path[#path + 1] = id end
+  for id in string.gmatch(behind, '%w+') do
+    path[#path + 1] = id
+  end
   remove_from_backlog(task)
-  end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+  end_task(task, STATE.FAILED, cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
 end
 
--- What a task of another shard needs or has spawned: see lib/retention and lib/spawn
+-- What a task of another shard needs or has spawned: see tasks/lib/retention and tasks/lib/spawn
 
-function handlers.keep(id, holder, score) get_retention().need({ id = holder, flags = 'd' }, id, false, score == '2') end
+function handlers.keep(id, holder, score)
+  get_retention().need({ id = holder, flags = 'd' }, id, false, score == '2')
+end
 
 function handlers.forget(holder)
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
   get_retention().review(holder)
 end
 
--- See lib/publish_deduplication. The review answers with `forget` if the task has ended meanwhile.
+-- See bus/lib/publish_deduplication. The review answers with `forget` if the task has ended meanwhile.
 function handlers.published(id, message_id)
   get_retention().need(load_record(id) or { id = id, flags = 'd' }, message_id, false)
   get_retention().review(id)
 end
 
-function handlers.spawning(parent) redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'running') end
+function handlers.spawning(parent)
+  redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'running')
+end
 
 handlers['cancel-child'] = function(id, parent)
   redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
   get_retention().cancel_child({ id = parent }, id, cancel_task)
 end
 
--- Limits: the others are in lib/shared_limits
+-- Limits: the others are in limits/lib/shared_limits
 
 handlers['give-way'] = function(id, slot)
   local task = load_record(id)
   if not task or has_ended(task) then return end
-  if task.state ~= 'q' then return cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task') end
+  if task.state ~= STATE.READY then
+    return cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task')
+  end
   remove_from_backlog(task)
-  end_task(task, 'c', reason_json('gave-way', 'limit ' .. slot .. ' had no slot for it'), 'gave-way')
+  end_task(
+    task,
+    STATE.CANCELLED,
+    reason_json('gave-way', 'limit ' .. slot .. ' had no slot for it'),
+    'gave-way'
+  )
 end
 
 local function apply(text)
@@ -108,7 +145,7 @@ end
 local numbers, problems, number = KEYS[1] .. 'outbox-numbers', {}, '0'
 -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
 redis.call('PERSIST', numbers)
-local last = tonumber(redis.call('HGET', numbers, ARGV[1]) or 0) or 0
+local last = tonumber(redis.call('HGET', numbers, ARG.source) or 0) or 0
 last = last < 2 * now_us and last or 0
 for at = 2, #ARGV do
   number = string.match(ARGV[at], '%d+')
@@ -120,6 +157,6 @@ for at = 2, #ARGV do
     end
   end
 end
-if tonumber(number) > last then redis.call('HSET', numbers, ARGV[1], number) end
+if tonumber(number) > last then redis.call('HSET', numbers, ARG.source, number) end
 flush_changes()
 return { number, problems }

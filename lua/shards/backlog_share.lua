@@ -16,11 +16,12 @@ A caller freezes all shards, and then grants them what is free. A later freeze m
 shares never add up to more than the bounds. Shard 0 is frozen first and granted last; in between it refuses other
 callers for up to a second, so that they do not keep interrupting each other.
 ]]
---- @include lib/queue
---- @include lib/backlog_share
+--- @include tasks/lib/queue
+--- @include shards/lib/backlog_share
 local LOCK_MS = 1000
-local action, name, version = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local share, settings = get_share(name) or { version = 0, locked_until = 0 }, get_queue_settings(name)
+local action, name, version = ARG.action, ARG.queue, tonumber(ARG.version)
+local share, settings =
+  get_share(name) or { version = 0, locked_until = 0 }, get_queue_settings(name)
 local tasks, bytes = backlog_of(name)
 tasks, bytes = math.max(0, tasks), math.max(0, bytes)
 if action == 'freeze' then
@@ -29,6 +30,6 @@ if action == 'freeze' then
   set_share(name, version, tasks, bytes, string.sub(KEYS[1], -4) == '.0}:' and now + LOCK_MS or 0)
 elseif action == 'grant' then
   if version ~= share.version then return {} end
-  set_share(name, version, ARGV[4], ARGV[5], 0)
+  set_share(name, version, ARG.tasks, ARG.bytes, 0)
 end
 return { share.version, tasks, bytes, settings.high, settings.low, settings.max_bytes }

@@ -12,12 +12,13 @@ Returns  as tasks/claim, without requests
 
 A permit is given back if its task has moved on, or may not start any more.
 ]]
---- @include lib/finalize_task
---- @include lib/grant_claims
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/grant_claims
 local shared = get_limits().shared()
 
 local function may_start(task)
-  return not get_queue_settings(task.queue).paused and redis.call('EXISTS', KEYS[1] .. 'read-only') == 0
+  return not get_queue_settings(task.queue).paused
+    and redis.call('EXISTS', KEYS[1] .. 'read-only') == 0
     and not get_admission().find_refusal(task)
 end
 
@@ -45,13 +46,15 @@ local function apply(id, ticket, what, detail)
   return nil
 end
 
-local reply, waited_ms = find_previous_grant(ARGV[1], ARGV[2]), nil
+local reply, waited_ms = find_previous_grant(ARG.claimant, ARG.nonce), nil
 if not reply then
   -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local tasks = {}
-  for at = 4, #ARGV do tasks[#tasks + 1] = apply(string.match(ARGV[at], '^(%w+) (%d+) (%S+) (%S+)$')) end
-  reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+  for at = 4, #ARGV do
+    tasks[#tasks + 1] = apply(string.match(ARGV[at], '^(%w+) (%d+) (%S+) (%S+)$'))
+  end
+  reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
   flush_changes()
 end
 local next_due = get_limits().next_wake_ms

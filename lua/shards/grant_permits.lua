@@ -3,17 +3,17 @@ shards/grant_permits: decides whether tasks of another shard may start, and char
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         requests, as tasks/claim or tasks/finish returned them; see lib/shared_limits
+ARGV[1...]         requests, as tasks/claim or tasks/finish returned them; see limits/lib/shared_limits
 
 Returns  {verdict, ...}  for shards/claim_permitted, each "<id> <ticket> <what>", where what is
-         "ok <flags>"      it may start, with these flags of lib/limit_state; also when an earlier call decided so
+         "ok <flags>"      it may start, with these flags of limits/lib/limit_state; also when an earlier call decided so
          "wait <slot>"     that limit refuses it, and will invite it
          "skipped <slot>", "gave-way <slot>"  the policy of that limit cancels it
          "stale -"         a later request for this task has a permit
 ]]
---- @include lib/finalize_task
---- @include lib/promote
---- @include lib/limit_admission
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/promote
+--- @include limits/lib/limit_admission
 local shared = get_limits().shared()
 
 local function decide(task)

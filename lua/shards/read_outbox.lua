@@ -6,18 +6,22 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  target    the other shard
 ARGV[2]  applied   what shards/apply_outbox returned there; 0 to begin
 
-Returns  {entry, ...}  at most 50, see lib/outbox. Call it until there are none: only then a new one wakes a worker
+Returns  {entry, ...}  at most 50, see shards/lib/outbox. Call it until there are none: only then a new one wakes a worker
 ]]
-local PAGE, key = 50, KEYS[1] .. 'outbox:' .. ARGV[1]
-redis.call('ZREMRANGEBYSCORE', key, '-inf', ARGV[2])
+local PAGE, key = 50, KEYS[1] .. 'outbox:' .. ARG.target
+redis.call('ZREMRANGEBYSCORE', key, '-inf', ARG.applied)
 -- an entry with a wrong number would hold up all the others, or make them look applied
 local page, entries = redis.call('ZRANGE', key, 0, PAGE - 1, 'WITHSCORES'), {}
 for at = 1, #page, 2 do
   local is_valid = tonumber(string.match(page[at], '^%["(%d+)",') or '') == tonumber(page[at + 1])
-  if is_valid then entries[#entries + 1] = page[at] else redis.call('ZREM', key, page[at]) end
+  if is_valid then
+    entries[#entries + 1] = page[at]
+  else
+    redis.call('ZREM', key, page[at])
+  end
 end
 if #page == 0 then
-  redis.call('SREM', KEYS[1] .. 'outboxes', ARGV[1])
-  redis.call('ZREM', KEYS[1] .. 'outbox-markers', ARGV[1])
+  redis.call('SREM', KEYS[1] .. 'outboxes', ARG.target)
+  redis.call('ZREM', KEYS[1] .. 'outbox-markers', ARG.target)
 end
 return entries

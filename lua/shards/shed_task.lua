@@ -10,13 +10,13 @@ ARGV[3]  nonce     the same after a lost reply
 Returns  1, also when an earlier call did it; 0 when no task here is less urgent; -1 when it has only removed outdated
          entries: call again
 ]]
---- @include lib/ready_lists
---- @include lib/ready_index
---- @include lib/finalize_task
---- @include lib/shed
-local REMEMBERED_MS, nonce_key = 60000, KEYS[1] .. 'shed-nonce:' .. ARGV[3]
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/ready_index
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/shed
+local REMEMBERED_MS, nonce_key = 60000, KEYS[1] .. 'shed-nonce:' .. ARG.nonce
 if redis.call('EXISTS', nonce_key) == 1 then return 1 end
-local freed = shed_less_urgent({ queue = ARGV[1], list = ARGV[2] })
+local freed = shed_less_urgent({ queue = ARG.queue, list = ARG.list })
 if not freed then return freed == nil and -1 or 0 end
 redis.call('SET', nonce_key, 1, 'PX', REMEMBERED_MS)
 flush_changes()

@@ -12,14 +12,14 @@ ARGV[5]  info      JSON about its groups
 Returns  "" when the caller has the name, else the info of the spawner that has it
 ]]
 --- @include lib/clock
-local key = KEYS[1] .. 'spawner:' .. ARGV[1]
+local key = KEYS[1] .. 'spawner:' .. ARG.name
 -- first, as Redis allows it at maxmemory: running fleets must be visible when Redis is full
-redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARGV[4]))
+redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'spawners', '-inf', now - tonumber(ARG.ttl_ms))
 local current = redis.call('GET', key)
 local function belongs_to(instance)
   return instance ~= '' and string.find(current, '"' .. instance .. '"', 1, true)
 end
-if current and not belongs_to(ARGV[2]) and not belongs_to(ARGV[3]) then return current end
-redis.call('SET', key, ARGV[5], 'PX', ARGV[4])
-redis.call('ZADD', KEYS[1] .. 'spawners', now, ARGV[1])
+if current and not belongs_to(ARG.instance) and not belongs_to(ARG.former) then return current end
+redis.call('SET', key, ARG.info, 'PX', ARG.ttl_ms)
+redis.call('ZADD', KEYS[1] .. 'spawners', now, ARG.name)
 return ''

@@ -9,9 +9,9 @@ ARGV[3]  ttl_ms    how long the command is kept for the spawner
 
 Returns  1, or 0 when no spawner of this name runs
 ]]
-if redis.call('EXISTS', KEYS[1] .. 'spawner:' .. ARGV[1]) == 0 then return 0 end
-local key = KEYS[1] .. 'inbox:fleet.' .. ARGV[1]
+if redis.call('EXISTS', KEYS[1] .. 'spawner:' .. ARG.name) == 0 then return 0 end
+local key = KEYS[1] .. 'inbox:fleet.' .. ARG.name
 redis.call('PERSIST', key) -- first, as Redis allows it at maxmemory: fleets can be controlled when Redis is full
-redis.call('RPUSH', key, ARGV[2])
-redis.call('PEXPIRE', key, ARGV[3])
+redis.call('RPUSH', key, ARG.command)
+redis.call('PEXPIRE', key, ARG.ttl_ms)
 return 1

@@ -8,8 +8,8 @@ ARGV[2]  instance  of the spawner, as registered
 
 Returns  1 when the caller had the name, else 0
 ]]
-local key = KEYS[1] .. 'spawner:' .. ARGV[1]
+local key = KEYS[1] .. 'spawner:' .. ARG.name
 local current = redis.call('GET', key)
-if not current or not string.find(current, '"' .. ARGV[2] .. '"', 1, true) then return 0 end
-redis.call('DEL', key, KEYS[1] .. 'inbox:fleet.' .. ARGV[1])
-return redis.call('ZREM', KEYS[1] .. 'spawners', ARGV[1])
+if not current or not string.find(current, '"' .. ARG.instance .. '"', 1, true) then return 0 end
+redis.call('DEL', key, KEYS[1] .. 'inbox:fleet.' .. ARG.name)
+return redis.call('ZREM', KEYS[1] .. 'spawners', ARG.name)

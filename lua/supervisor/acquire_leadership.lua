@@ -21,12 +21,17 @@ that is repeated after a lost reply returns its own election. After a failover a
 ]]
 --- @include lib/layout
 --- @include lib/epoch
---- @include lib/leader
-local name, lease_ms, floor = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+--- @include supervisor/lib/leader
+local name, lease_ms, floor = ARG.name, tonumber(ARG.lease_ms), tonumber(ARG.floor)
 
 local function write_leader(epoch, since, settings)
-  redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. settings,
-    'PX', lease_ms)
+  redis.call(
+    'SET',
+    KEYS[1] .. 'leader',
+    name .. ' ' .. epoch .. ' ' .. since .. ' ' .. settings,
+    'PX',
+    lease_ms
+  )
   note_leading()
   return { 1, name, tonumber(epoch), lease_ms, tonumber(since), settings }
 end
@@ -37,22 +42,28 @@ local function next_epoch(last)
   return epoch
 end
 
-local invalid = invalid_epoch_error(ARGV[3])
+local invalid = invalid_epoch_error(ARG.floor)
 if invalid then return invalid end
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-list_supervisor(name, lease_ms, ARGV[5])
+list_supervisor(name, lease_ms, ARG.info)
 local refused = wrong_store_error('')
 if refused then return refused end
 local leader = get_leader()
 if leader and leader.name ~= name then
-  return { 0, leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
-    tonumber(leader.since), leader.settings }
+  return {
+    0,
+    leader.name,
+    tonumber(leader.epoch),
+    redis.call('PTTL', KEYS[1] .. 'leader'),
+    tonumber(leader.since),
+    leader.settings,
+  }
 end
 local last = current_epoch()
 if leader and tonumber(leader.epoch) > floor and tonumber(leader.epoch) >= last then
-  return write_leader(leader.epoch, leader.since, ARGV[4])
+  return write_leader(leader.epoch, leader.since, ARG.settings)
 end
 local epoch = next_epoch(last)
 announce_leader(name, epoch)
-return write_leader(epoch, string.format('%.0f', now), ARGV[4])
+return write_leader(epoch, string.format('%.0f', now), ARG.settings)

@@ -17,10 +17,12 @@ Returns  how many events were written; 0 when an earlier call with this nonce ha
 local REMEMBERED_MS = 60000
 -- first, as Redis allows it at maxmemory: events matter most when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARGV[2]
+local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARG.nonce
 if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
-local epoch = ARGV[1] ~= '' and ARGV[1] or '0'
-for i = 3, #ARGV, 3 do add_leader_event(epoch, ARGV[i], ARGV[i + 1], ARGV[i + 2]) end
+local epoch = ARG.epoch ~= '' and ARG.epoch or '0'
+for i = 3, #ARGV, 3 do
+  add_leader_event(epoch, ARGV[i], ARGV[i + 1], ARGV[i + 2])
+end
 return (#ARGV - 2) / 3

@@ -18,27 +18,47 @@ From here on the shard takes leaders' writes under this epoch only. `server` mak
 that was delayed past a failover is refused, even by a replica that has missed all later elections.
 ]]
 --- @include lib/epoch
---- @include lib/leader
---- @include lib/majority
-local epoch, name = ARGV[1], ARGV[6]
+--- @include supervisor/lib/leader
+--- @include supervisor/lib/majority
+local epoch, name = ARG.epoch, ARG.name
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = invalid_epoch_error(epoch) or wrong_store_error(ARGV[3])
+local refused = invalid_epoch_error(epoch) or wrong_store_error(ARG.id)
 if refused then return refused end
 local current = current_epoch()
 local is_known = tonumber(epoch) == binding_number('epoch')
-if tonumber(epoch) < (is_known and current or current + 1) or redis.call('GET', KEYS[1] .. 'epoch-server') ~= ARGV[2] then
+if
+  tonumber(epoch) < (is_known and current or current + 1)
+  or redis.call('GET', KEYS[1] .. 'epoch-server') ~= ARG.server
+then
   return redis.error_reply(string.format('DEPOSED %.0f', current))
 end
 if not is_known then redis.call('HDEL', BINDING_KEY, 'copied') end
 redis.call('SET', KEYS[1] .. 'epoch', epoch)
-redis.call('HSET', BINDING_KEY, 'id', ARGV[3], 'url', ARGV[4], 'epoch', epoch, 'on-minority', ARGV[7])
-if ARGV[8] ~= '' then
+redis.call(
+  'HSET',
+  BINDING_KEY,
+  'id',
+  ARG.id,
+  'url',
+  ARG.url,
+  'epoch',
+  epoch,
+  'on-minority',
+  ARG.on_minority
+)
+if ARG.settings ~= '' then
   local leader = get_leader()
   local since = is_known and leader and leader.since or string.format('%.0f', now)
-  redis.call('SET', KEYS[1] .. 'leader', name .. ' ' .. epoch .. ' ' .. since .. ' ' .. ARGV[8], 'PX', ARGV[5])
+  redis.call(
+    'SET',
+    KEYS[1] .. 'leader',
+    name .. ' ' .. epoch .. ' ' .. since .. ' ' .. ARG.settings,
+    'PX',
+    ARG.lease_ms
+  )
   if not is_known then announce_leader(name, epoch) end
   note_leading()
 end
-note_majority(name, tonumber(ARGV[5]))
+note_majority(name, tonumber(ARG.lease_ms))
 return 1

@@ -14,11 +14,11 @@ Returns  1; 0 another copy was begun meanwhile, nothing was changed
 
 HASH agent-overrides keeps them also for agents that Redis does not know now, until these register.
 ]]
---- @include lib/agents
---- @include lib/election_mode
+--- @include agents/lib/agents
+--- @include supervisor/lib/election_mode
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-if tonumber(ARGV[1]) ~= binding_number('copying') then return 0 end
+if tonumber(ARG.copy) ~= binding_number('copying') then return 0 end
 for i = 4, #ARGV, 2 do
   local name, override, agent = ARGV[i], ARGV[i + 1], load_agent(ARGV[i])
   if override == '{}' then
@@ -26,7 +26,7 @@ for i = 4, #ARGV, 2 do
   else
     redis.call('HSET', KEYS[1] .. 'agent-overrides', name, override)
   end
-  if agent and agent.override ~= override then set_override(name, agent, override, ARGV[3]) end
+  if agent and agent.override ~= override then set_override(name, agent, override, ARG.who) end
 end
-if ARGV[2] == '1' then redis.call('HSET', BINDING_KEY, 'copied', ARGV[1]) end
+if ARG.last == '1' then redis.call('HSET', BINDING_KEY, 'copied', ARG.copy) end
 return 1

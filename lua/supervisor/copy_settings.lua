@@ -4,7 +4,7 @@ supervisor/copy_settings: begins to copy the fleet's settings from the store: fl
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        of the store
-ARGV[2]  adopted   the `unbound` time of lib/election_mode that these settings know of
+ARGV[2]  adopted   the `unbound` time of supervisor/lib/election_mode that these settings know of
 ARGV[3]  copy      the version of the settings in the store
 ARGV[4]  size      how many workers there should be; 0 for no setting
 ARGV[5]  version   of the topology; 0: none was ever set
@@ -16,17 +16,22 @@ ARGV[10] summary   the topology in a few words, for the event
 
 Returns  1 go on with supervisor/copy_overrides; 0 Redis has newer settings, nothing was changed; an error WRONGSTORE
 ]]
---- @include lib/election_mode
---- @include lib/topology
+--- @include supervisor/lib/election_mode
+--- @include topology/lib/topology
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = wrong_store_error(ARGV[1])
+local refused = wrong_store_error(ARG.id)
 if refused then return refused end
-if tonumber(ARGV[2]) < binding_number('unbound') or tonumber(ARGV[3]) < binding_number('copying') then return 0 end
-redis.call('HSET', BINDING_KEY, 'copying', ARGV[3])
-redis.call('HSET', KEYS[1] .. 'policy', 'expect', ARGV[4])
+if
+  tonumber(ARG.adopted) < binding_number('unbound')
+  or tonumber(ARG.copy) < binding_number('copying')
+then
+  return 0
+end
+redis.call('HSET', BINDING_KEY, 'copying', ARG.copy)
+redis.call('HSET', KEYS[1] .. 'policy', 'expect', ARG.size)
 local current = redis.call('HMGET', KEYS[1] .. 'topology', 'v', 'text')
-if (current[1] or '0') ~= ARGV[5] or (current[2] or '') ~= ARGV[7] then
-  write_topology('0', ARGV[5], ARGV[6], ARGV[7], ARGV[8], ARGV[9], ARGV[10])
+if (current[1] or '0') ~= ARG.version or (current[2] or '') ~= ARG.text then
+  write_topology('0', ARG.version, ARG.at_ms, ARG.text, ARG.who, ARG.why, ARG.summary)
 end
 return 1

@@ -11,7 +11,7 @@ Returns  how many were removed
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: dead workers are removed when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local forgotten = 0
 for i = 2, #ARGV, 2 do

@@ -12,9 +12,9 @@ Call it on every shard. tasks/release_worker_claims releases its claims. If it d
 incarnation.
 ]]
 --- @include lib/clock
-local beat = redis.call('ZSCORE', KEYS[1] .. 'workers', ARGV[1])
-if beat and now - tonumber(beat) < tonumber(ARGV[2]) then return 'alive' end
-local known = redis.call('ZREM', KEYS[1] .. 'workers', ARGV[1])
-  + redis.call('DEL', KEYS[1] .. 'worker:' .. ARGV[1], KEYS[1] .. 'inbox:' .. ARGV[1])
-  + redis.call('HDEL', KEYS[1] .. 'members', ARGV[1])
+local beat = redis.call('ZSCORE', KEYS[1] .. 'workers', ARG.worker)
+if beat and now - tonumber(beat) < tonumber(ARG.silence_ms) then return 'alive' end
+local known = redis.call('ZREM', KEYS[1] .. 'workers', ARG.worker)
+  + redis.call('DEL', KEYS[1] .. 'worker:' .. ARG.worker, KEYS[1] .. 'inbox:' .. ARG.worker)
+  + redis.call('HDEL', KEYS[1] .. 'members', ARG.worker)
 return known > 0 and 'forgotten' or 'unknown'

@@ -3,14 +3,20 @@ supervisor/get_election_mode: returns the consensus store of a shard, and what t
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_ms}; see lib/election_mode
+Returns  {id, url, has_majority, unbound_us, copying, copied, has_replicas, now_ms}; see supervisor/lib/election_mode
          id, url   empty in lease mode
 ]]
 --- @include lib/clock
---- @include lib/election_mode
+--- @include supervisor/lib/election_mode
 local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url')
 local ok, info = pcall(redis.call, 'INFO', 'replication') -- fakeredis has no INFO
 return {
-  bound[1] or '', bound[2] or '', binding_number('majority') > now and 1 or 0, binding_number('unbound'),
-  binding_number('copying'), binding_number('copied'), ok and string.find(info, 'state=online', 1, true) and 1 or 0, now,
+  bound[1] or '',
+  bound[2] or '',
+  binding_number('majority') > now and 1 or 0,
+  binding_number('unbound'),
+  binding_number('copying'),
+  binding_number('copied'),
+  ok and string.find(info, 'state=online', 1, true) and 1 or 0,
+  now,
 }

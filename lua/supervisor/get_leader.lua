@@ -7,11 +7,16 @@ Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms,
          the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that were silent for four of
          their leases are not listed
 ]]
---- @include lib/leader
+--- @include supervisor/lib/leader
 local leader, current = get_leader(), {}
 if leader then
-  current = { leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
-    tonumber(leader.since), leader.settings }
+  current = {
+    leader.name,
+    tonumber(leader.epoch),
+    redis.call('PTTL', KEYS[1] .. 'leader'),
+    tonumber(leader.since),
+    leader.settings,
+  }
 end
 local candidates = {}
 local supervisors = redis.call('ZRANGE', KEYS[1] .. 'supervisors', 0, -1, 'WITHSCORES')

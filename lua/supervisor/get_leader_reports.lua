@@ -8,5 +8,7 @@ ARGV[1...]         services
 Returns  {facts, ...}  one JSON text for each service, false where there is none
 ]]
 local keys = {}
-for i, part in ipairs(ARGV) do keys[i] = KEYS[1] .. 'report:' .. part end
+for i, part in ipairs(ARGV) do
+  keys[i] = KEYS[1] .. 'report:' .. part
+end
 return redis.call('MGET', unpack(keys))

@@ -3,7 +3,7 @@ supervisor/get_members: returns all that is known about the fleet's workers; sha
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  cursor    see lib/scan_fleet
+ARGV[1]  cursor    see supervisor/lib/scan_fleet
 
 Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, ...}, expect, writable,
          read_only}
@@ -13,10 +13,17 @@ Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field,
          read_only who made the fleet read-only, when and why, see supervisor/set_read_only; false when nobody did
 ]]
 --- @include lib/clock
---- @include lib/scan_fleet
-local cursor, pages = scan_fleet(ARGV[1] ~= '' and cjson.decode(ARGV[1]) or { workers = '0', members = '0' })
+--- @include supervisor/lib/scan_fleet
+local cursor, pages =
+  scan_fleet(ARG.cursor ~= '' and cjson.decode(ARG.cursor) or { workers = '0', members = '0' })
 local policy = redis.call('HMGET', KEYS[1] .. 'policy', 'expect', 'writable')
 return {
-  cursor, now, pages.workers or {}, pages.infos or {}, pages.members or {}, tonumber(policy[1] or '0') or 0,
-  tonumber(policy[2] or '0') or 0, redis.call('GET', KEYS[1] .. 'read-only'),
+  cursor,
+  now,
+  pages.workers or {},
+  pages.infos or {},
+  pages.members or {},
+  tonumber(policy[1] or '0') or 0,
+  tonumber(policy[2] or '0') or 0,
+  redis.call('GET', KEYS[1] .. 'read-only'),
 }

@@ -12,6 +12,6 @@ From here on the shard refuses all writes of earlier leaders.
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: a new leader must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 return 1

@@ -21,24 +21,35 @@ pause. So each call says when the last one was.
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: the fleet is watched when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local PAGE, from, infos = 100, tonumber(table.remove(ARGV)) or 3, {}
 for i = from, math.min(#ARGV, from + PAGE - 1) do
   local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
-  if info then infos[#infos + 1], infos[#infos + 2] = ARGV[i], info end
+  if info then
+    infos[#infos + 1], infos[#infos + 2] = ARGV[i], info
+  end
 end
 if from + PAGE <= #ARGV then return { tostring(from + PAGE), infos } end
 local members_key, policy_key = KEYS[1] .. 'members', KEYS[1] .. 'policy'
 local seen = tonumber(redis.call('HGET', members_key, '*seen') or '0') or 0
-local last_seen = tonumber(ARGV[2])
-if last_seen > seen then redis.call('HSET', members_key, '*seen', ARGV[2]) end
+local last_seen = tonumber(ARG.seen_ms)
+if last_seen > seen then redis.call('HSET', members_key, '*seen', ARG.seen_ms) end
 
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')
 local known = redis.call('HLEN', members_key)
-for _, field in ipairs({ '*seen', '*detector_state' }) do known = known - redis.call('HEXISTS', members_key, field) end
+for _, field in ipairs({ '*seen', '*detector_state' }) do
+  known = known - redis.call('HEXISTS', members_key, field)
+end
 local operator_policy = redis.call('HMGET', policy_key, 'expect', 'writable')
 return {
-  '', infos, now, math.max(seen, last_seen), math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')), known, heartbeats,
-  tonumber(operator_policy[1] or '0') or 0, tonumber(operator_policy[2] or '0') or 0,
+  '',
+  infos,
+  now,
+  math.max(seen, last_seen),
+  math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')),
+  known,
+  heartbeats,
+  tonumber(operator_policy[1] or '0') or 0,
+  tonumber(operator_policy[2] or '0') or 0,
 }

@@ -14,9 +14,9 @@ Returns  {epoch, server, id, url}
 ]]
 --- @include lib/layout
 --- @include lib/epoch
---- @include lib/leader
+--- @include supervisor/lib/leader
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-if ARGV[3] ~= '' then list_supervisor(ARGV[1], tonumber(ARGV[2]), ARGV[3]) end
+if ARG.info ~= '' then list_supervisor(ARG.name, tonumber(ARG.lease_ms), ARG.info) end
 local epoch, bound = current_epoch(), redis.call('HMGET', BINDING_KEY, 'id', 'url')
 return { epoch, redis.call('GET', KEYS[1] .. 'epoch-server'), bound[1] or '', bound[2] or '' }

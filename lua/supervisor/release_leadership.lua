@@ -10,9 +10,9 @@ Returns  1 it was the leader; 0 it was not
 A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead of when the lease
 ends. The leadership of others is not touched.
 ]]
---- @include lib/leader
+--- @include supervisor/lib/leader
 local TOKEN_MS = 10000
-local name = ARGV[1]
+local name = ARG.name
 redis.call('ZREM', KEYS[1] .. 'supervisors', name)
 redis.call('DEL', KEYS[1] .. 'supervisor:' .. name)
 local leader = get_leader()
@@ -22,5 +22,10 @@ redis.call('SET', KEYS[1] .. 'last-leader', name .. ' resigned')
 note_leading()
 redis.call('RPUSH', KEYS[1] .. 'handover', name)
 redis.call('PEXPIRE', KEYS[1] .. 'handover', TOKEN_MS)
-add_leader_event(leader.epoch, 'leader-resigned', name, 'no longer leads; its epoch was ' .. leader.epoch)
+add_leader_event(
+  leader.epoch,
+  'leader-resigned',
+  name,
+  'no longer leads; its epoch was ' .. leader.epoch
+)
 return 1

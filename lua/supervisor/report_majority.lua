@@ -14,23 +14,29 @@ Returns  1 the shard is read-only for lack of a majority; else 0
 It stays writable if its last leader had on_minority = continue, or an operator has ended this read-only mode. An
 operator's own read-only mode is not touched.
 ]]
---- @include lib/majority
+--- @include supervisor/lib/majority
 -- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url', 'on-minority', 'forced')
-if bound[1] ~= ARGV[1] then return 0 end
-if ARGV[2] == '1' then
-  note_majority(ARGV[5], math.max(tonumber(ARGV[3]), binding_number('majority') - now))
+if bound[1] ~= ARG.id then return 0 end
+if ARG.reached == '1' then
+  note_majority(ARG.who, math.max(tonumber(ARG.valid_ms), binding_number('majority') - now))
   return 0
 end
-if now < binding_number('majority') + tonumber(ARGV[4]) or bound[3] == 'continue' or bound[4] then return 0 end
+if
+  now < binding_number('majority') + tonumber(ARG.grace_ms)
+  or bound[3] == 'continue'
+  or bound[4]
+then
+  return 0
+end
 local key = KEYS[1] .. 'read-only'
 local kind = string.match(redis.call('GET', key) or '', '^%l*')
 if kind == 'operator' then return 0 end
 if kind ~= 'voters' then
   local reason = 'no majority of the voters of ' .. (bound[2] or '?') .. ' answers'
-  redis.call('SET', key, string.format('voters %.0f ', now) .. ARGV[5] .. ' ' .. reason)
-  add_leader_event('0', 'read-only', 'fleet', 'by ' .. ARGV[5] .. ': ' .. reason)
+  redis.call('SET', key, string.format('voters %.0f ', now) .. ARG.who .. ' ' .. reason)
+  add_leader_event('0', 'read-only', 'fleet', 'by ' .. ARG.who .. ': ' .. reason)
 end
-redis.call('PEXPIRE', key, ARGV[3])
+redis.call('PEXPIRE', key, ARG.valid_ms)
 return 1

@@ -13,11 +13,11 @@ Returns  1; an error WRONGSTORE <url> for `expect`: that consensus store keeps i
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1]) or (ARGV[2] == 'expect' and wrong_store_error(''))
+local refused = stale_epoch_error(ARG.epoch) or (ARG.field == 'expect' and wrong_store_error(''))
 if refused then return refused end
-if ARGV[3] == '0' then
-  redis.call('HDEL', KEYS[1] .. 'policy', ARGV[2])
+if ARG.value == '0' then
+  redis.call('HDEL', KEYS[1] .. 'policy', ARG.field)
 else
-  redis.call('HSET', KEYS[1] .. 'policy', ARGV[2], ARGV[3])
+  redis.call('HSET', KEYS[1] .. 'policy', ARG.field, ARG.value)
 end
 return 1

@@ -13,7 +13,7 @@ Returns  1
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: reports matter most when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-redis.call('SET', KEYS[1] .. 'report:' .. ARGV[2], ARGV[3], 'PX', ARGV[4])
+redis.call('SET', KEYS[1] .. 'report:' .. ARG.service, ARG.facts, 'PX', ARG.ttl_ms)
 return 1

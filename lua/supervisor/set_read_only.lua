@@ -15,22 +15,24 @@ replace what an operator has set. Its own setting expires unless it is renewed, 
 stop the queues for ever. lib/read_only lists what is refused. supervisor/report_majority writes `voters ...`.
 ]]
 --- @include lib/epoch
---- @include lib/end_read_only
+--- @include supervisor/lib/end_read_only
 -- first, as Redis allows it at maxmemory: a full Redis can be made read-only, and writable again
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local key = KEYS[1] .. 'read-only'
-local operator = ARGV[1] == ''
+local operator = ARG.epoch == ''
 local current = redis.call('GET', key)
 if current and not operator and string.sub(current, 1, 9) == 'operator ' then return 0 end
 
-if ARGV[2] == 'off' then
-  if operator and redis.call('HEXISTS', BINDING_KEY, 'id') == 1 then redis.call('HSET', BINDING_KEY, 'forced', 1) end
+if ARG.ttl_ms == 'off' then
+  if operator and redis.call('HEXISTS', BINDING_KEY, 'id') == 1 then
+    redis.call('HSET', BINDING_KEY, 'forced', 1)
+  end
   return end_read_only('') and 1 or 0
 end
 local since = current and string.match(current, '^[^ ]+ (%d+) ') or string.format('%.0f', now)
-local text = (operator and 'operator ' or 'leader ') .. since .. ' ' .. ARGV[3] .. ' ' .. ARGV[4]
+local text = (operator and 'operator ' or 'leader ') .. since .. ' ' .. ARG.who .. ' ' .. ARG.reason
 redis.call('SET', key, text)
-if ARGV[2] ~= '0' then redis.call('PEXPIRE', key, ARGV[2]) end
+if ARG.ttl_ms ~= '0' then redis.call('PEXPIRE', key, ARG.ttl_ms) end
 return current == text and 0 or 1

@@ -21,7 +21,7 @@ incarnation. Its claims end with their leases.
 --- @include lib/epoch
 -- first, as Redis allows it at maxmemory: the member list is kept up to date when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local members_key, workers = KEYS[1] .. 'members', KEYS[1] .. 'workers'
 local replies = {}
@@ -48,5 +48,5 @@ end
 for i = 3, #ARGV, 4 do
   replies[#replies + 1] = change(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3])
 end
-if ARGV[2] ~= '' then redis.call('HSET', members_key, '*detector_state', ARGV[2]) end
+if ARG.memory ~= '' then redis.call('HSET', members_key, '*detector_state', ARG.memory) end
 return replies

@@ -11,8 +11,8 @@ Topology, fleet size and overrides stay as they are, and the next store adopts t
 the choice too: it may have been emptied, and a store may still have its former settings.
 ]]
 --- @include lib/epoch
---- @include lib/leader
---- @include lib/end_read_only
+--- @include supervisor/lib/leader
+--- @include supervisor/lib/end_read_only
 local is_bound = redis.call('HEXISTS', BINDING_KEY, 'id') == 1
 if not is_bound and binding_number('unbound') > 0 then return { 0, '' } end
 local leader = is_bound and get_leader()

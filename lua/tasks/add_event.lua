@@ -10,7 +10,15 @@ ARGV[3]  detail    free text of one line
 Returns  the entry's stream id
 ]]
 --- @include lib/event
-local position = redis.call('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', EVENT_ENTRIES_MAX, '*', 'e',
-  ARGV[2] .. ' - - ' .. ARGV[3] .. '\n' .. ARGV[1])
-redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. ARGV[2], 1)
+local position = redis.call(
+  'XADD',
+  KEYS[1] .. 'events',
+  'MAXLEN',
+  '~',
+  EVENT_ENTRIES_MAX,
+  '*',
+  'e',
+  ARG.event .. ' - - ' .. ARG.detail .. '\n' .. ARG.subject
+)
+redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. ARG.event, 1)
 return position

@@ -14,18 +14,18 @@ Progress is also an event, with its JSON as the detail, while a group of the bus
 ]]
 local LINES_MAX = 1000
 local KEPT_MS = 86400000
-if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
-local id = string.sub(ARGV[1], 1, 22)
-if ARGV[2] ~= '' then
+if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
+local id = string.sub(ARG.member, 1, 22)
+if ARG.progress ~= '' then
   local key = KEYS[1] .. 'progress:' .. id
   local is_wanted = redis.call('EXISTS', KEYS[1] .. 'bus:progress-groups') == 1
-  local is_new = is_wanted and redis.call('MGET', key)[1] ~= ARGV[2]
-  redis.call('SET', key, ARGV[2], 'PX', KEPT_MS)
+  local is_new = is_wanted and redis.call('MGET', key)[1] ~= ARG.progress
+  redis.call('SET', key, ARG.progress, 'PX', KEPT_MS)
   if is_new then
---- @include lib/record
---- @include lib/event
+    --- @include tasks/lib/record
+    --- @include lib/event
     local task = load_record(id)
-    if task then add_event(id, 'progress', task, ARGV[2]) end
+    if task then add_event(id, 'progress', task, ARG.progress) end
     write_events()
   end
 end

@@ -14,15 +14,17 @@ Returns  {"cancelled"}          it was not running, and has ended
          {"foreign"}            its record was not written by coordq
          The first two end with "more" when work may be left, which tasks/promote_due and every claim continue.
 ]]
---- @include lib/finalize_task
-local id = ARGV[1]
+--- @include tasks/lib/finalize_task
+local id = ARG.id
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(id)
-if not task then return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' } end
+if not task then
+  return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and 'foreign' or 'missing' }
+end
 if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } end
-if ARGV[3] ~= '' and ARGV[3] ~= task.state then return { 'missing' } end
-local answer = cancel_task(task, ARGV[2])
+if ARG.state ~= '' and ARG.state ~= task.state then return { 'missing' } end
+local answer = cancel_task(task, ARG.reason)
 flush_changes()
 if work_left <= 0 then answer[#answer + 1] = 'more' end
 return answer

@@ -5,11 +5,11 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  <worker>/<child>:<fetcher>; the part before ':' becomes the record's worker
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large or limited, see lib/grant_claims
+ARGV[3]  want      how many at most, 1 to 1000; fewer are granted if they are large or limited, see tasks/lib/grant_claims
 ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
 ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and 2,000 pairs
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
-                   #<code version>, see lib/reroute
+                   #<code version>, see tasks/lib/reroute
 
 Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it
@@ -18,42 +18,52 @@ Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ..
                       next_due_ms
          routes       how many routes with requirements there are: when this changes, read them again
          waited_ms    for how long the task in the middle was ready; -1 without tasks, and in a repeated call
-         request      only on several shards: a task that needs a permit first, see lib/shared_limits; it counts
+         request      only on several shards: a task that needs a permit first, see limits/lib/shared_limits; it counts
                       towards want
 ]]
 --- @include lib/clock
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/plain_claim
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/plain_claim
 local plain_reply = claim_plain(true)
 if plain_reply then
   write_counters()
   write_events()
   return plain_reply
 end
---- @include lib/record
---- @include lib/make_ready
+--- @include tasks/lib/record
+--- @include tasks/lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function claim()
---- @include lib/finalize_task
---- @include lib/promote
---- @include lib/grant_claims
-  local reply, more = find_previous_grant(ARGV[1], ARGV[2]), 0
+  --- @include tasks/lib/finalize_task
+  --- @include tasks/lib/promote
+  --- @include tasks/lib/grant_claims
+  local reply, more = find_previous_grant(ARG.claimant, ARG.nonce), 0
   local next_due, waited_ms
   -- fails here if somebody else's data is in the way, and not when tasks have left their lists
   redis.call('ZCARD', KEYS[1] .. 'lease')
   if not reply then
     next_due = promote()
     local tasks
-    tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], tonumber(ARGV[3]), ARGV[1], next_due)
-    reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
-    if more == 1 then wake_others(ARGV[5], ARGV[6]) end
+    tasks, more, next_due =
+      choose_tasks(ARG.queues, ARG.served, tonumber(ARG.want), ARG.claimant, next_due)
+    reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
+    if more == 1 then wake_others(ARG.queues, ARG.served) end
     flush_changes()
   end
   if limits_module then next_due = limits_module.next_due(next_due, #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
-  local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
-  return { reply, wait_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms or -1, requests }
+  local requests = limits_module
+    and limits_module.shared_module
+    and limits_module.shared_module.requests
+  return {
+    reply,
+    wait_ms,
+    more,
+    redis.call('SCARD', KEYS[1] .. 'routes'),
+    waited_ms or -1,
+    requests,
+  }
 end
 return claim()

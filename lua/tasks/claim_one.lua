@@ -16,19 +16,19 @@ Returns  {"ok", id, record}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
---- @include lib/finalize_task
---- @include lib/grant_claims
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/grant_claims
 --- @include lib/read_only
-local previous = find_previous_grant(ARGV[1], ARGV[2])
+local previous = find_previous_grant(ARG.claimant, ARG.nonce)
 if previous and previous[1] then return { 'ok', previous[1], previous[2] } end
 local blocked = read_only_error()
 if blocked then return blocked end
-local task = load_record(ARGV[4])
+local task = load_record(ARG.id)
 if not task then
-  return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[4]) == 1 and 'foreign' or 'missing' }
+  return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 1 and 'foreign' or 'missing' }
 end
-local version = tonumber(ARGV[5])
-if task.state ~= 'q' or version >= 0 and version ~= task.version then
+local version = tonumber(ARG.version)
+if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
   return { 'conflict', task.state, task.version, task.worker }
 end
 -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
@@ -40,7 +40,7 @@ if get_limits().any_set() then
   get_limits().remove_waiting(task)
   get_admission().charge(task)
 end
-local reply = grant_claims({ task }, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+local reply = grant_claims({ task }, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
 write_counters()
 write_events()
 return { 'ok', reply[1], reply[2] }

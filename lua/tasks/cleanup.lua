@@ -18,11 +18,11 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
          ended_at, queues_at  for the next call; 0 and "" when the end was reached
 ]]
 --- @include lib/epoch
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 --- @include lib/pages
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local limit = tonumber(ARGV[6])
+local limit = tonumber(ARG.limit)
 -- first, as Redis allows it at maxmemory: above all a full Redis must be tidied
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
@@ -30,7 +30,9 @@ local function delete_old_dead_letters(age_ms)
   if age_ms == 0 then return 0 end
   local before = string.format('%.0f', now - age_ms)
   local ids = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'dead', '-inf', before, 'LIMIT', 0, limit)
-  for _, id in ipairs(ids) do get_retention().delete(id) end
+  for _, id in ipairs(ids) do
+    get_retention().delete(id)
+  end
   flush_changes()
   return #ids
 end
@@ -57,8 +59,13 @@ local function remove_empty_lists(cursor)
   local state, removed = read_cursor(cursor), 0
   local stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, function(name, lists)
     return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. name, lists, function(list)
-      if redis.call('EXISTS', KEYS[1] .. 'ready:' .. name .. ':' .. list,
-        KEYS[1] .. 'fair:' .. name .. ':' .. list) == 0 then
+      if
+        redis.call(
+          'EXISTS',
+          KEYS[1] .. 'ready:' .. name .. ':' .. list,
+          KEYS[1] .. 'fair:' .. name .. ':' .. list
+        ) == 0
+      then
         removed = removed + redis.call('ZREM', KEYS[1] .. 'ready-index:' .. name, list)
       end
     end)
@@ -66,7 +73,8 @@ local function remove_empty_lists(cursor)
   return removed, stopped and cjson.encode(state) or ''
 end
 
-local dead, events = delete_old_dead_letters(tonumber(ARGV[2])), delete_old_events(tonumber(ARGV[3]))
-local ended, ended_at = remove_expired_from_ended(tonumber(ARGV[4]))
-local lists, queues_at = remove_empty_lists(ARGV[5])
+local dead, events =
+  delete_old_dead_letters(tonumber(ARG.dead_ms)), delete_old_events(tonumber(ARG.events_ms))
+local ended, ended_at = remove_expired_from_ended(tonumber(ARG.ended_at))
+local lists, queues_at = remove_empty_lists(ARG.queues_at)
 return { dead, events, ended, lists, ended_at, queues_at }

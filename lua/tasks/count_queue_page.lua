@@ -18,9 +18,9 @@ Returns  {token, from, amount, bytes, {queue, id, bytes, ...}}
 Ready lists are read from their ends, because claims remove entries at the other side: while the token stays the same
 no entry is missed. The other places are scanned, because other queues change them meanwhile.
 ]]
---- @include lib/count_queue
+--- @include tasks/lib/count_queue
 local PAGE = 200
-local queue, where, from = ARGV[1], ARGV[2], ARGV[4]
+local queue, where, from = ARG.queue, ARG.where, ARG.from
 local amount, bytes, repeatable, next_page = 0, 0, {}, ''
 
 local function count_task(id, size, may_repeat, its_queue)
@@ -34,13 +34,16 @@ end
 
 if where == 'line' then
   local last = -1 - tonumber(from)
-  local entries = redis.call('LRANGE', KEYS[1] .. 'ready:' .. queue .. ':' .. ARGV[3], last - PAGE + 1, last)
+  local entries =
+    redis.call('LRANGE', KEYS[1] .. 'ready:' .. queue .. ':' .. ARG.list, last - PAGE + 1, last)
   each_ready(entries, count_task)
   if #entries == PAGE then next_page = string.format('%.0f', from + PAGE) end
 elseif where ~= 'token' then
-  local key = where == 'park' and 'limit-waiting:' .. ARGV[3] or where
+  local key = where == 'park' and 'limit-waiting:' .. ARG.list or where
   local page, members = redis.call('ZSCAN', KEYS[1] .. key, from, 'COUNT', PAGE), {}
-  for i = 1, #page[2], 2 do members[#members + 1] = page[2][i] end
+  for i = 1, #page[2], 2 do
+    members[#members + 1] = page[2][i]
+  end
   each_in_state(members, ({ park = 'q', due = 'd', lease = 'r' })[where], function(task)
     count_task(task.id, task_bytes(task), true, task.queue)
   end)

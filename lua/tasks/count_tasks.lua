@@ -6,6 +6,8 @@ KEYS[1]  root      prefix of every key of the shard
 Returns  {running, due, dead, ended}
 ]]
 return {
-  redis.call('ZCARD', KEYS[1] .. 'lease'), redis.call('ZCARD', KEYS[1] .. 'due'),
-  redis.call('ZCARD', KEYS[1] .. 'dead'), redis.call('LLEN', KEYS[1] .. 'ended'),
+  redis.call('ZCARD', KEYS[1] .. 'lease'),
+  redis.call('ZCARD', KEYS[1] .. 'due'),
+  redis.call('ZCARD', KEYS[1] .. 'dead'),
+  redis.call('LLEN', KEYS[1] .. 'ended'),
 }

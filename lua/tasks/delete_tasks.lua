@@ -7,18 +7,24 @@ ARGV[1...]         ids, at most 500
 
 Returns  {deleted, {id, holder, ...}}
          deleted   how many; tasks that have not ended stay
-         holder    the unfinished flow or task, in words, for which that task is kept; see lib/retention
+         holder    the unfinished flow or task, in words, for which that task is kept; see tasks/lib/retention
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local deleted, kept = 0, {}
 for _, id in ipairs(ARGV) do
   local task = load_record(id)
-  local ended = task and string.find('sfc', task.state, 1, true) and not string.find(task.flags, 'p', 1, true)
+  local ended = task
+    and string.find('sfc', task.state, 1, true)
+    and not string.find(task.flags, FLAG.PURGED, 1, true)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
     local holder = get_retention().delete(id, { keep_listed = true })
-    if holder then kept[#kept + 1], kept[#kept + 2] = id, holder else deleted = deleted + 1 end
+    if holder then
+      kept[#kept + 1], kept[#kept + 2] = id, holder
+    else
+      deleted = deleted + 1
+    end
   end
 end
 flush_changes()

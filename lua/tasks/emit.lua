@@ -24,30 +24,38 @@ HASH output:<id> lives as long as the record, which gets the flag f:
   d:<index>       a digest of each of the first COMPARED_MAX chunks outside steps; later ones count as different
 The field o:<step> of checkpoint:<id> tells later runs that the step has emitted.
 ]]
---- @include lib/record
---- @include lib/checkpoints
---- @include lib/output_readers
+--- @include tasks/lib/record
+--- @include tasks/lib/checkpoints
+--- @include tasks/lib/output_readers
 local ITEM_BYTES, COMPARED_MAX = 64, 20000
-if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
-local id, fence, step, index, chunk = string.sub(ARGV[1], 1, 22), string.sub(ARGV[1], 24), ARGV[3], ARGV[4], ARGV[5]
+if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
+local id, fence, step, index, chunk =
+  string.sub(ARG.member, 1, 22), string.sub(ARG.member, 24), ARG.step, ARG.index, ARG.chunk
 local key = KEYS[1] .. 'output:' .. id
-local found = redis.call('HMGET', key, 'call', 'last', 'deleted', 'bytes', 'n:' .. step, 'd:' .. index)
+local found =
+  redis.call('HMGET', key, 'call', 'last', 'deleted', 'bytes', 'n:' .. step, 'd:' .. index)
 local last_fence, serial = string.match(found[1] or '', '^(%d+) (%d+)$')
-if last_fence == fence and tonumber(serial) >= tonumber(ARGV[2]) then return 1 end
-local last, deleted, bytes = tonumber(found[2]) or 0, tonumber(found[3]) or 0, tonumber(found[4]) or 0
+if last_fence == fence and tonumber(serial) >= tonumber(ARG.serial) then return 1 end
+local last, deleted, bytes =
+  tonumber(found[2]) or 0, tonumber(found[3]) or 0, tonumber(found[4]) or 0
 local replaces = tonumber(index) < (tonumber(found[5]) or 0)
-local digest = step == '""' and chunk ~= '' and tonumber(index) < COMPARED_MAX and ARGV[6]
+local digest = step == '""' and chunk ~= '' and tonumber(index) < COMPARED_MAX and ARG.digest
 if index == '0' and chunk ~= '' then
   local task = load_record(id)
   if not task then return 0 end
   local flags = task.flags
-  if save_checkpoint(task, 'o:' .. step, 1) then redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1) end
-  add_flag(task, 'f')
+  if save_checkpoint(task, 'o:' .. step, 1) then
+    redis.call('HINCRBY', KEYS[1] .. 'checkpoint:' .. id, 'emitters', 1)
+  end
+  add_flag(task, FLAG.HAS_OUTPUT)
   if task.flags ~= flags then redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task)) end
 end
 if replaces and digest and digest == found[6] or not replaces and chunk == '' then return 1 end
-local fields = { 'call', fence .. ' ' .. ARGV[2], 'n:' .. step, tonumber(index) + (chunk == '' and 0 or 1) }
-local function set(field, value) fields[#fields + 1], fields[#fields + 2] = field, value end
+local fields =
+  { 'call', fence .. ' ' .. ARG.serial, 'n:' .. step, tonumber(index) + (chunk == '' and 0 or 1) }
+local function set(field, value)
+  fields[#fields + 1], fields[#fields + 2] = field, value
+end
 local function append(item)
   last, bytes = last + 1, bytes + #item + ITEM_BYTES
   set(last, item)
@@ -55,7 +63,7 @@ end
 if replaces then append('[' .. step .. ',' .. index .. ']') end
 if chunk ~= '' then append('[' .. step .. ',' .. index .. ',' .. chunk .. ']') end
 if digest then set('d:' .. index, digest) end
-local most, oldest = tonumber(ARGV[7]), {}
+local most, oldest = tonumber(ARG.most), {}
 while bytes > most and deleted < last - 2 and #oldest < 2000 do
   deleted = deleted + 1
   oldest[#oldest + 1] = string.format('%d', deleted)

@@ -22,20 +22,20 @@ ARGV[2...]         groups of tasks that differ only in id and arguments, each:
 
 Returns  {"ok", s1, s2, ...}     one status per task in order: "+" created (also by an earlier call with the
                                  same id), "=<id>" refused: <id> holds its unique key, "-" the queue is full,
-                                 or the share of this shard: see lib/create_tasks; "?" refused: the id was enqueued
-                                 with another name or other arguments, see lib/given_id
+                                 or the share of this shard: see tasks/lib/create_tasks; "?" refused: the id was enqueued
+                                 with another name or other arguments, see tasks/lib/given_id
          {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
 Enqueueing an id twice has one effect, so a call whose reply was lost may simply be made again.
 ]]
 --- @include lib/layout
---- @include lib/plain_enqueue
+--- @include tasks/lib/plain_enqueue
 local requests_at, make_room = 1, nil
 --- @include lib/clock
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
 --- @include lib/read_only
---- @include lib/create_tasks
+--- @include tasks/lib/create_tasks
 return ignore_read_only == '' and read_only_error() or create_tasks()

@@ -3,7 +3,7 @@ tasks/enqueue_shedding: creates tasks like tasks/enqueue, and makes room by shed
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  on_full   shed or shed-now (see lib/create_tasks), with a "!" as in tasks/enqueue
+ARGV[1]  on_full   shed or shed-now (see tasks/lib/create_tasks), with a "!" as in tasks/enqueue
 ARGV[2...]         as in tasks/enqueue
 
 Returns  {"ok", s1, s2, ...}  as in tasks/enqueue, and "!": the queue was full of tasks at least as urgent, so this one
@@ -14,13 +14,13 @@ takes to make room for the new one. The first 50 and the last 150 lists of the q
 limit take room as well, and go before others of their priority: a hundred of them are looked at.
 ]]
 --- @include lib/layout
---- @include lib/ready_lists
---- @include lib/ready_index
---- @include lib/finalize_task
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/ready_index
+--- @include tasks/lib/finalize_task
 --- @include lib/read_only
---- @include lib/shed
+--- @include tasks/lib/shed
 local requests_at, make_room = 1, shed_for_room
---- @include lib/create_tasks
+--- @include tasks/lib/create_tasks
 local answer = ignore_read_only == '' and read_only_error() or create_tasks()
 flush_changes()
 return answer

@@ -11,13 +11,13 @@ ARGV[5]  queues    as in tasks/claim
 ARGV[6]  served    as in tasks/claim
 ARGV[7...]         outcomes, of about 256 KiB with their records, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
-                   p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
+                   p suspend | k snooze, and pause a limit for all | h reroute, see tasks/lib/reroute;
                    "<kind> <units>": all that the run has spent, see limits/spend
          member    "id|fence": the claim
          delay_ms  for t, z, k and h; for p its timeout, 0 for none;
-                   for s 0, or the verdicts of conditions on the result, see lib/resolve_edges
-         body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
-                   lib/limit_state; z, l: the reason as text, see lib/put_backs
+                   for s 0, or the verdicts of conditions on the result, see flows/lib/resolve_edges
+         body      JSON: the result (s), the error (t, f, c, h), the wait (p, see tasks/lib/suspend); k: a slot, see
+                   limits/lib/limit_state; z, l: the reason as text, see tasks/lib/put_backs
 
 Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          verdict   "ok" stored | "duplicate" stored before by this claim |
@@ -29,24 +29,25 @@ allows at maxmemory, and then it allows all that follows in the script.
 ]]
 --- @include lib/clock
 --- @include lib/event
---- @include lib/queue
---- @include lib/ready_lists
---- @include lib/plain_finish
+--- @include tasks/lib/queue
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/plain_finish
 local plain_verdicts = finish_plain()
-local plain_reply = plain_verdicts and (ARGV[3] == '0' and { {}, -1, 0, -1, -1 } or claim_plain(false))
+local plain_reply = plain_verdicts
+  and (ARG.want == '0' and { {}, -1, 0, -1, -1 } or claim_plain(false))
 if plain_reply then
   write_counters()
   write_events()
   return { plain_verdicts, unpack(plain_reply) }
 end
---- @include lib/record
---- @include lib/make_ready
+--- @include tasks/lib/record
+--- @include tasks/lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function finish()
---- @include lib/suspend
---- @include lib/finalize_task
---- @include lib/promote
---- @include lib/grant_claims
+  --- @include tasks/lib/suspend
+  --- @include tasks/lib/finalize_task
+  --- @include tasks/lib/promote
+  --- @include tasks/lib/grant_claims
   local records, due = {}, {}
 
   local function write_records()
@@ -100,27 +101,39 @@ local function finish()
     write_records() -- it may wait for one of these, whose record then gets a flag
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
-    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait is invalid, or it has had 1,000 waits' }
+    local error = {
+      type = 'InvalidWait',
+      reason = verdict,
+      message = 'its wait is invalid, or it has had 1,000 waits',
+    }
     if verdict == 'dependency-cycle' then error = get_waits().cycle_error(path) end
-    end_task(task, 'f', cjson.encode(error), verdict)
+    end_task(task, STATE.FAILED, cjson.encode(error), verdict)
     return verdict
   end
 
   local function commit(task, kind, delay_ms, body)
     change_counter(task.queue, 'running', -1)
-    if kind ~= 's' and (#kind > 1 or kind == 'k') or task.flags ~= '-' and string.find(task.flags, '[hg]') then
+    if
+      kind ~= 's' and (#kind > 1 or kind == 'k')
+      or task.flags ~= FLAG.NONE
+        and string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']')
+    then
       local is_rate_limited = string.sub(kind, 1, 1) == 'k'
       kind = get_limits().end_claim(task, kind, delay_ms, body)
       if is_rate_limited then body = 'its handler raised RateLimited' end -- it is a snooze from here on
     end
     if kind == 's' then
-      end_task(task, 's', body, '')
+      end_task(task, STATE.SUCCEEDED, body, '')
     elseif kind == 'f' then
-      end_task(task, 'f', body, string.match(body, '"reason":"([^"]*)"'))
+      end_task(task, STATE.FAILED, body, string.match(body, '"reason":"([^"]*)"'))
     elseif kind == 'c' then
-      local timed_out = string.find(task.flags, 'k', 1, true)
-      end_task(task, timed_out and 'f' or 'c',
-        timed_out and reason_json('deadline', 'its total timeout passed') or body, timed_out and 'deadline' or '')
+      local timed_out = string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true)
+      end_task(
+        task,
+        timed_out and 'f' or 'c',
+        timed_out and reason_json('deadline', 'its total timeout passed') or body,
+        timed_out and 'deadline' or ''
+      )
     elseif kind == 't' then
       retry(task, delay_ms, body)
     elseif kind == 'p' then
@@ -156,7 +169,7 @@ local function finish()
         if not delay_ms then task.verdicts = ARGV[at + 2] end
         verdicts[i] = commit(task, ARGV[at], delay_ms or 0, ARGV[at + 3])
         has_waits = has_waits or ARGV[at] ~= 's' and string.sub(ARGV[at], 1, 1) == 'p'
-      elseif task and task.fence == fence and task.state ~= 'r' then
+      elseif task and task.fence == fence and task.state ~= STATE.RUNNING then
         verdicts[i] = 'duplicate'
       else
         verdicts[i] = 'stale'
@@ -172,21 +185,23 @@ local function finish()
   write_records()
   propagate_completions()
 
-  local want = tonumber(ARGV[3])
+  local want = tonumber(ARG.want)
   local reply, more, next_due, waited_ms = {}, 0, nil, nil
   if want > 0 then
-    reply = find_previous_grant(ARGV[1], ARGV[2])
+    reply = find_previous_grant(ARG.claimant, ARG.nonce)
     if not reply then
       next_due, checks_left = promote(), checks_left - math.min(16, #verdicts)
       local tasks
-      tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], want, ARGV[1], next_due)
-      reply, waited_ms = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
+      tasks, more, next_due = choose_tasks(ARG.queues, ARG.served, want, ARG.claimant, next_due)
+      reply, waited_ms = grant_claims(tasks, ARG.claimant, ARG.nonce, tonumber(ARG.lease_ms))
     end
   end
   flush_changes()
   if limits_module then next_due = limits_module.next_due(next_due, want == 0 or #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
-  local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
+  local requests = limits_module
+    and limits_module.shared_module
+    and limits_module.shared_module.requests
   local routes = want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1
   return { verdicts, reply, wait_ms, more, routes, waited_ms or -1, requests }
 end

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  cursor    where to go on with the first task; 0 to begin
 ARGV[2...]         ids, at most 500
 
-Returns  {{field, text, ...}, ...}  per id the HASH of lib/checkpoints; {} when there is none
+Returns  {{field, text, ...}, ...}  per id the HASH of tasks/lib/checkpoints; {} when there is none
 
 When the reply has 256 KiB, the tasks that are not complete get only the fields wait and until, and the field cursor.
 Call again for these, with the cursor of the first.
@@ -14,8 +14,11 @@ Call again for these, with the cursor of the first.
 --- @include lib/sizes
 local FIELD_BYTES, bytes_left, all = 256, PAGE_BYTES, {}
 for i = 2, #ARGV do
-  local key, cursor, flat, is_complete = KEYS[1] .. 'checkpoint:' .. ARGV[i], i == 2 and ARGV[1] or '0', {}, false
-  local function add(field, text) flat[#flat + 1], flat[#flat + 2] = field, text end
+  local key, cursor, flat, is_complete =
+    KEYS[1] .. 'checkpoint:' .. ARGV[i], i == 2 and ARG.cursor or '0', {}, false
+  local function add(field, text)
+    flat[#flat + 1], flat[#flat + 2] = field, text
+  end
   while bytes_left > 0 and not is_complete do
     local page = redis.call('HSCAN', key, cursor, 'COUNT', '4')
     cursor, is_complete = page[1], page[1] == '0'

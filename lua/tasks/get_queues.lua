@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1...]         queues, at most 100
 
 Returns  {{field, value, ...}, oldest_ready_ms, oldest_id, ...} for the first of these queues, and for one at least
-         fields           see lib/queue; false when the shard does not know the queue
+         fields           see tasks/lib/queue; false when the shard does not know the queue
          oldest_ready_ms  for how long the oldest task has been ready, -1 when none is
          oldest_id        that task; "" if the entries that were looked at belong to tasks that have moved on
 
@@ -28,8 +28,11 @@ local function ready_lists(queue)
   for _, list in ipairs(ranked) do
     if #lists > LISTS_MAX then break end
     if string.sub(list, -1) == '~' then
-      local tenants = call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, LISTS_MAX - #lists)
-      for _, tenant in ipairs(tenants) do lists[#lists + 1] = list .. tenant end
+      local tenants =
+        call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, LISTS_MAX - #lists)
+      for _, tenant in ipairs(tenants) do
+        lists[#lists + 1] = list .. tenant
+      end
     else
       lists[#lists + 1] = list
     end
@@ -42,12 +45,15 @@ end
 local function ready_since(key)
   local oldest, moment, id
   for _, entry in ipairs(call('LRANGE', key, 0, ENTRIES_MAX - 1)) do
-    moment = tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32) or now
+    moment = tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32)
+      or now
     budget = budget - 1
     local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, 22), 0, 63)
     if type(status) == 'string' and string.sub(status, 1, 1) == 'q' then
       local since = tonumber(string.match(status, '^q%d+ %d+ %d+ %d+ ([1-9]%d*) ') or moment)
-      if not oldest or since < oldest then oldest, id = since, string.sub(entry, 1, 22) end
+      if not oldest or since < oldest then
+        oldest, id = since, string.sub(entry, 1, 22)
+      end
       if since == moment then break end
     end
   end
@@ -61,7 +67,9 @@ local function oldest_ready(queue, fields)
   end
   for _, list in ipairs(ready > 0 and ready_lists(queue) or {}) do
     local since, id = ready_since(KEYS[1] .. 'ready:' .. queue .. ':' .. list)
-    if since and math.max(0, now - since) > age then age, oldest_id = math.max(0, now - since), id or '' end
+    if since and math.max(0, now - since) > age then
+      age, oldest_id = math.max(0, now - since), id or ''
+    end
   end
   return age, oldest_id
 end

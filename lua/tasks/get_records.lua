@@ -8,11 +8,11 @@ ARGV[2...]         ids, at most 500
 
 Returns  {record, ...}  of the first ids, at least one; nil for a task that is gone, "" for a key of another type
 ]]
---- @include lib/record
---- @include lib/outcome
+--- @include tasks/lib/record
+--- @include tasks/lib/outcome
 --- @include lib/sizes
 local LARGE = 16 * 1024
-local result_max, reply, bytes = ARGV[1] == '0' and LARGE or math.huge, {}, 0
+local result_max, reply, bytes = ARG.large == '0' and LARGE or math.huge, {}, 0
 for i = 1, #ARGV - 1 do
   local text = redis.pcall('GET', KEYS[1] .. 't:' .. ARGV[i + 1])
   if type(text) == 'table' then text = '' end
@@ -22,9 +22,11 @@ for i = 1, #ARGV - 1 do
     text = with_outcome(task, result_max)
   end
   bytes = bytes + #(text or '')
-  if task and task.state == 's' then
+  if task and task.state == STATE.SUCCEEDED then
     local stop = args_end(task)
-    if (tonumber(string.match(text, '^\n@(%d+)', stop + 1) or '') or #text - stop - 1) >= result_max then
+    if
+      (tonumber(string.match(text, '^\n@(%d+)', stop + 1) or '') or #text - stop - 1) >= result_max
+    then
       text = string.sub(text, 1, stop)
     end
   end

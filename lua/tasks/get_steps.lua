@@ -13,8 +13,8 @@ A page ends after 500 steps, or when it has 256 KiB.
 ]]
 --- @include lib/sizes
 local STEPS_MAX = 500
-if redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[1]) == 0 then return {} end
-local key, skip = KEYS[1] .. 'steps:' .. ARGV[1], tonumber(ARGV[2])
+if redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 0 then return {} end
+local key, skip = KEYS[1] .. 'steps:' .. ARG.id, tonumber(ARG.skip)
 local reply, bytes = { 0 }, 0
 for number = skip + 1, math.floor(redis.call('HLEN', key) / 2) do
   if number > skip + STEPS_MAX or bytes >= PAGE_BYTES then

@@ -7,7 +7,7 @@ ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
           total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs}
-         the record has the whole error, but no large result, see lib/outcome
+         the record has the whole error, but no large result, see tasks/lib/outcome
          each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
          turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
          that of all tenants with ready tasks there, estimated from the first thousand; how many of them are before
@@ -16,15 +16,15 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
          limits/get returns it; else false
          kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else false
          retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
-         put_backs: {count, reason}, see lib/put_backs; else false
+         put_backs: {count, reason}, see tasks/lib/put_backs; else false
          {} when there is no such task
 ]]
---- @include lib/record
---- @include lib/outcome
+--- @include tasks/lib/record
+--- @include tasks/lib/outcome
 --- @include lib/event
---- @include lib/make_ready
---- @include lib/limit_state
-local id = ARGV[1]
+--- @include tasks/lib/make_ready
+--- @include limits/lib/limit_state
+local id = ARG.id
 local text = redis.call('GET', KEYS[1] .. 't:' .. id)
 if not text then return {} end
 local task = parse_record(text)
@@ -36,12 +36,15 @@ local function ms_left(key, member)
 end
 
 local position = false
-if task.state == 'q' then
+if task.state == STATE.READY then
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. ready_list_of(task)
   position = -1
   local entries = redis.call('LRANGE', key, 0, 999)
   for i, entry in ipairs(entries) do
-    if string.sub(entry, 1, 22) == id then position = i - 1 break end
+    if string.sub(entry, 1, 22) == id then
+      position = i - 1
+      break
+    end
   end
 end
 -- Returns the position of a ready task's tenant among the others.
@@ -51,29 +54,47 @@ local function turn_of(fair_list, tenant)
   local before, tenants = redis.call('ZRANK', key, tenant), redis.call('ZRANGE', key, 0, 999)
   if not before then return false end
   local known, total = fairness.weights_at(task.queue, { tenant, unpack(tenants) }), 0
-  for i = 2, #known do total = total + 1 / fairness.stride_for(known[i]) end
+  for i = 2, #known do
+    total = total + 1 / fairness.stride_for(known[i])
+  end
   local amount = redis.call('ZCARD', key)
   return {
-    fairness.format_pass(1 / fairness.stride_for(known[1])), fairness.format_pass(total * amount / #tenants), before,
-      amount,
+    fairness.format_pass(1 / fairness.stride_for(known[1])),
+    fairness.format_pass(total * amount / #tenants),
+    before,
+    amount,
   }
 end
 
 -- Returns the limit that a ready task waits for, and the task's position there.
 local function limit_status()
-  if task.state ~= 'q' or not get_limits().any_set() then return false end
+  if task.state ~= STATE.READY or not get_limits().any_set() then return false end
   local slot, at = get_limits().find_waiting(task)
   return slot and { at, unpack(get_limits().describe(slot)) } or false
 end
 
 local function retention_status()
-  if not (string.find('sfc', task.state, 1, true) and string.find(task.flags, '[rpe]')) then return false end
+  if
+    not (
+      string.find('sfc', task.state, 1, true)
+      and string.find(
+        task.flags,
+        '[' .. FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS .. ']'
+      )
+    )
+  then
+    return false
+  end
   local key = KEYS[1] .. 'needed-by:' .. id
-  return { task.flags, tonumber(redis.pcall('ZCARD', key)) or 0, redis.pcall('ZRANGE', key, 0, 0)[1] or '' }
+  return {
+    task.flags,
+    tonumber(redis.pcall('ZCARD', key)) or 0,
+    redis.pcall('ZRANGE', key, 0, 0)[1] or '',
+  }
 end
 
 local function put_backs()
-  if not string.find(task.flags, 'q', 1, true) then return false end
+  if not string.find(task.flags, FLAG.WAS_PUT_BACK, 1, true) then return false end
   local fields = redis.pcall('HMGET', KEYS[1] .. 'put-backs:' .. id, 'count', 'reason')
   return { tonumber(fields[1]) or 0, fields[2] or '' }
 end
@@ -84,16 +105,16 @@ return {
   with_outcome(task, 0),
   redis.call('GET', KEYS[1] .. 'p:' .. id),
   redis.call('GET', KEYS[1] .. 'progress:' .. id),
-  task.state == 'r' and ms_left('lease', id .. '|' .. task.fence),
-  task.state == 'd' and ms_left('due', id),
+  task.state == STATE.RUNNING and ms_left('lease', id .. '|' .. task.fence),
+  task.state == STATE.SCHEDULED and ms_left('due', id),
   position,
   redis.call('HGETALL', KEYS[1] .. 'queue:' .. task.queue),
   ms_left('due', 'x' .. id),
   ms_left('due', 'y' .. id),
   now,
-  task.state == 'q' and tenant and turn_of(fair_list, tenant) or false,
+  task.state == STATE.READY and tenant and turn_of(fair_list, tenant) or false,
   limit_status(),
-  task.state == 'q' and ms_left('due', 'h' .. id) or false,
+  task.state == STATE.READY and ms_left('due', 'h' .. id) or false,
   retention_status(),
   put_backs(),
 }

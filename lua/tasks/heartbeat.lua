@@ -27,22 +27,22 @@ expires for one lease, so that all of them can send one first.
 ]]
 --- @include lib/layout
 --- @include lib/clock
-local lease_ms = tonumber(ARGV[2])
-local info_key = KEYS[1] .. 'worker:' .. ARGV[1]
+local lease_ms = tonumber(ARG.lease_ms)
+local info_key = KEYS[1] .. 'worker:' .. ARG.worker
 
 -- first, as Redis allows it at maxmemory: heartbeats must succeed when Redis is full
 local known = redis.call('PEXPIRE', info_key, lease_ms * 3)
-if ARGV[3] ~= '' and known == 1 then
-  redis.call('SET', info_key, ARGV[3], 'KEEPTTL')
-elseif ARGV[3] ~= '' and ARGV[4] == '1' then
-  redis.call('SET', info_key, ARGV[3], 'PX', lease_ms * 3)
+if ARG.info ~= '' and known == 1 then
+  redis.call('SET', info_key, ARG.info, 'KEEPTTL')
+elseif ARG.info ~= '' and ARG.joins == '1' then
+  redis.call('SET', info_key, ARG.info, 'PX', lease_ms * 3)
   known = 1
 end
 local last = redis.call('ZRANGE', KEYS[1] .. 'workers', -1, -1, 'WITHSCORES')
 if last[2] and now - tonumber(last[2]) > lease_ms / 2 then
   redis.call('SET', KEYS[1] .. 'reclaim-grace', '1', 'PX', lease_ms)
 end
-redis.call('ZADD', KEYS[1] .. 'workers', now, ARGV[1])
+redis.call('ZADD', KEYS[1] .. 'workers', now, ARG.worker)
 
 local lost, cancelled, is_lost = {}, {}, {}
 if #ARGV > 4 then
@@ -63,7 +63,9 @@ if #ARGV > 4 then
   end
   if redis.call('EXISTS', KEYS[1] .. 'cancels') == 1 then
     local ids = {}
-    for i = 5, #ARGV do ids[#ids + 1] = string.sub(ARGV[i], 1, 22) end
+    for i = 5, #ARGV do
+      ids[#ids + 1] = string.sub(ARGV[i], 1, 22)
+    end
     for i, hit in ipairs(redis.call('SMISMEMBER', KEYS[1] .. 'cancels', unpack(ids))) do
       local member = ARGV[i + 4]
       if hit == 1 and not is_lost[member] then cancelled[#cancelled + 1] = member end

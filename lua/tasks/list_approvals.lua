@@ -10,23 +10,28 @@ Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
          after     the id after which the next page begins; "" on the last page
          spec      the second line of its record
          until_ms  when the wait times out; 0: never
-         wait      JSON, see lib/suspend; for a step of a flow, its arguments
+         wait      JSON, see tasks/lib/suspend; for a step of a flow, its arguments
 
 ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256 KiB.
 ]]
---- @include lib/record
+--- @include tasks/lib/record
 --- @include lib/sizes
 local TASKS_MAX = 100
 local reply, bytes = { '' }, 0
-for at, id in ipairs(redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARGV[1], ARGV[2], 'LIMIT', 0, TASKS_MAX)) do
+for at, id in
+  ipairs(
+    redis.call('ZRANGEBYLEX', KEYS[1] .. 'approvals', ARG.first, ARG.last, 'LIMIT', 0, TASKS_MAX)
+  )
+do
   local task = load_record(id)
-  if task and task.state == 'p' then
+  if task and task.state == STATE.SUSPENDED then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    if option(task, 'w') then
-      wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or string.sub(task.text, task.args_start, args_end(task))
+    if option(task, OPTION.WAITS_FOR) then
+      wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1]
+        or string.sub(task.text, task.args_start, args_end(task))
     end
     wait = type(wait) == 'string' and wait or ''
-    local until_ms = redis.call('ZSCORE', KEYS[1] .. 'due', 'z' .. id) or 0
+    local until_ms = redis.call('ZSCORE', KEYS[1] .. 'due', DUE.WAIT_TIMEOUT .. id) or 0
     local spec = task.queue .. ' ' .. task.name .. task.options
     reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait }
     bytes = bytes + #wait + #task.text

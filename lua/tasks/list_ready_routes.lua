@@ -12,7 +12,7 @@ Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
          expired   1: a lease has expired, call tasks/reclaim_expired for at most 100 | 0
          due       1: something is due, call tasks/promote_due | 0
          outbox    1: there are entries for other shards | 0
-         preference  1: better agents are preferred, so say when you are idle, see lib/claim_preference | 0
+         preference  1: better agents are preferred, so say when you are idle, see agents/lib/claim_preference | 0
 
 After an outage of Redis all leases have expired, and a claimant may be back before the heartbeat that starts the
 grace period. So the lease of a worker counts as expired only 10 s after a claimant first saw it so. STRING
@@ -20,14 +20,17 @@ expired-lease-seen holds the end of that lease, and its TTL tells since when.
 ]]
 --- @include lib/layout
 --- @include lib/clock
---- @include lib/claim_holder
+--- @include tasks/lib/claim_holder
 local function may_reclaim()
   local GRACE_MS, KEEP_MS, key = 10000, 7 * 86400000, KEYS[1] .. 'expired-lease-seen'
-  local expired = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0, 100)
+  local expired =
+    redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0, 100)
   for i = 1, #expired, 2 do
     local _, is_worker = holder_of(expired[i])
     if is_worker then
-      if redis.call('MGET', key)[1] == expired[i + 1] then return KEEP_MS - redis.call('PTTL', key) >= GRACE_MS end
+      if redis.call('MGET', key)[1] == expired[i + 1] then
+        return KEEP_MS - redis.call('PTTL', key) >= GRACE_MS
+      end
       redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
       redis.call('SET', key, expired[i + 1], 'PX', KEEP_MS)
       return false
@@ -39,14 +42,23 @@ end
 -- pcall: claims go on when Redis is full
 local function note_claimant()
   local key = KEYS[1] .. 'external-claimants'
-  if type(redis.pcall('ZADD', key, string.format('%.0f', now), ARGV[1])) ~= 'number' then return end
+  if type(redis.pcall('ZADD', key, string.format('%.0f', now), ARG.claimant)) ~= 'number' then
+    return
+  end
   redis.call('ZREMRANGEBYRANK', key, 0, -201)
   redis.call('PEXPIRE', key, 86400000)
 end
 
 note_claimant()
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
-local lists, last = {}, string.format('%.0f', tonumber(ARGV[2]) - 1)
-for i = 3, #ARGV do lists[i - 2] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last) end
-return { lists, may_reclaim() and 1 or 0, due, redis.call('EXISTS', KEYS[1] .. 'outboxes'),
-  redis.call('EXISTS', KEYS[1] .. 'claim-preference') }
+local lists, last = {}, string.format('%.0f', tonumber(ARG.limit) - 1)
+for i = 3, #ARGV do
+  lists[i - 2] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last)
+end
+return {
+  lists,
+  may_reclaim() and 1 or 0,
+  due,
+  redis.call('EXISTS', KEYS[1] .. 'outboxes'),
+  redis.call('EXISTS', KEYS[1] .. 'claim-preference'),
+}

@@ -12,12 +12,14 @@ Returns  {cursor, {tenant, weight, started, backlog, weights, ...}}
          weights   {queue, weight, ...} where another weight counts
          cursor    "" after the last page. It walks the tenants and then the queues: add up the rows of a tenant
 ]]
---- @include lib/ready_lists
+--- @include tasks/lib/ready_lists
 --- @include lib/pages
-local only, state, fairness, rows = ARGV[1], read_cursor(ARGV[2]), get_fairness(), {}
+local only, state, fairness, rows = ARG.tenant, read_cursor(ARG.cursor), get_fairness(), {}
 state.tenants, state.queues = state.tenants or {}, state.queues or {}
 
-local function format_weight(text) return fairness.format_pass(1 / fairness.stride_for(text)) end
+local function format_weight(text)
+  return fairness.format_pass(1 / fairness.stride_for(text))
+end
 
 local function row_of(tenant)
   rows[tenant] = rows[tenant] or { started = '0', backlog = 0, weights = {} }
@@ -36,14 +38,27 @@ local function add_queue(queue, inner)
   return scan_tenants('HSCAN', key, inner.weights, function(tenant)
     local weight = redis.call('HGET', key, tenant)
     local weights = weight and row_of(tenant).weights
-    if weight then weights[#weights + 1], weights[#weights + 2] = queue, format_weight(weight) end
-  end) or scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue, inner.lists, function(list, tenants)
-    return string.sub(list, -1) == '~' and scan_tenants('ZSCAN', KEYS[1] .. 'fair:' .. queue .. ':' .. list, tenants,
-      function(tenant)
-        local row = row_of(tenant)
-        row.backlog = row.backlog + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant)
-      end)
-  end)
+    if weight then
+      weights[#weights + 1], weights[#weights + 2] = queue, format_weight(weight)
+    end
+  end) or scan_members(
+    'ZSCAN',
+    KEYS[1] .. 'ready-index:' .. queue,
+    inner.lists,
+    function(list, tenants)
+      return string.sub(list, -1) == '~'
+        and scan_tenants(
+          'ZSCAN',
+          KEYS[1] .. 'fair:' .. queue .. ':' .. list,
+          tenants,
+          function(tenant)
+            local row = row_of(tenant)
+            row.backlog = row.backlog
+              + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant)
+          end
+        )
+    end
+  )
 end
 
 if redis.call('EXISTS', KEYS[1] .. 'tenants') == 0 then return { '', {} } end

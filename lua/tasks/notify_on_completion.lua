@@ -8,13 +8,13 @@ ARGV[2...]         ids, at most 500
 
 Returns  {record, ...}  per id: the record when the task has ended, "" when it has not (the mailbox
          will get "<id>\n<record>" when it ends), false when there is no such task. The reply ends with the
-         record that uses up its budget of bytes. A record has the whole error, but no large result, see lib/outcome
+         record that uses up its budget of bytes. A record has the whole error, but no large result, see tasks/lib/outcome
 ]]
---- @include lib/record
---- @include lib/outcome
+--- @include tasks/lib/record
+--- @include tasks/lib/outcome
 --- @include lib/sizes
 local MAILBOXES_MAX, bytes_left = 16, PAGE_BYTES
-local mailbox = ARGV[1]
+local mailbox = ARG.mailbox
 local reply = {}
 for i = 2, #ARGV do
   local key = KEYS[1] .. 't:' .. ARGV[i]
@@ -28,7 +28,11 @@ for i = 2, #ARGV do
     reply[i - 1] = ''
     local known = ',' .. task.mailbox .. ','
     local _, amount = string.gsub(known, ',', ',')
-    if mailbox ~= '' and not string.find(known, ',' .. mailbox .. ',', 1, true) and amount <= MAILBOXES_MAX then
+    if
+      mailbox ~= ''
+      and not string.find(known, ',' .. mailbox .. ',', 1, true)
+      and amount <= MAILBOXES_MAX
+    then
       task.mailbox = task.mailbox == '-' and mailbox or task.mailbox .. ',' .. mailbox
       -- first, as Redis allows it at maxmemory: results can be waited for when Redis is full
       redis.call('PERSIST', key)

@@ -10,9 +10,9 @@ Returns  {handled, next_due_ms}
          next_due_ms  from now until something is due, 0 when something is, -1 when nothing is scheduled
 ]]
 --- @include lib/epoch
---- @include lib/finalize_task
---- @include lib/promote
-local refused = stale_epoch_error(ARGV[1])
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/promote
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- fails here if somebody else's data is in the way, and not when tasks have left due
 redis.call('ZCARD', KEYS[1] .. 'lease')

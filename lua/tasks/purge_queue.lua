@@ -13,18 +13,18 @@ Scheduled tasks and those that wait for a limit share their indexes with other q
 long as the queue's counters say that there is something to find.
 Running tasks continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 ]]
---- @include lib/ready_lists
---- @include lib/ready_index
---- @include lib/finalize_task
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/ready_index
+--- @include tasks/lib/finalize_task
 local SCAN_PAGE, LOOK_COST, SLOTS = 100, 0.1, 'limits-with-waiting'
-local name, left, cancelled = ARGV[1], tonumber(ARGV[2]), 0
+local name, left, cancelled = ARG.queue, tonumber(ARG.limit), 0
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function cancel(id, state)
   local task = load_record(id)
   if not task or task.state ~= state or task.queue ~= name then return end
   remove_from_backlog(task)
-  end_task(task, 'c', reason_json('cancelled', 'its queue was purged'), 'purged')
+  end_task(task, STATE.CANCELLED, reason_json('cancelled', 'its queue was purged'), 'purged')
   cancelled, left = cancelled + 1, left - 1
 end
 
@@ -33,11 +33,14 @@ local function purge_ready_lists()
     local list = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, 0)[1]
     if not list then return end
     if string.sub(list, -1) == '~' then
-      list = list .. (redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1] or '')
+      list = list
+        .. (redis.call('ZRANGE', KEYS[1] .. 'fair:' .. name .. ':' .. list, 0, 0)[1] or '')
     end
     local key, before = KEYS[1] .. 'ready:' .. name .. ':' .. list, cancelled
     local entries = redis.call('LPOP', key, math.ceil(left)) or {}
-    for _, entry in ipairs(entries) do cancel(string.sub(entry, 1, 22), 'q') end
+    for _, entry in ipairs(entries) do
+      cancel(string.sub(entry, 1, 22), 'q')
+    end
     if redis.call('EXISTS', key) == 0 then remove_from_ready_index(name, list) end
     left = left - LOOK_COST * (#entries - (cancelled - before) + 5)
   end
@@ -64,7 +67,7 @@ local function purge_page(cursor, key, state)
 end
 
 -- the scans that are not complete, each as "<cursor> <key>"
-local places = ARGV[3] ~= '' and cjson.decode(ARGV[3]) or { '0 ' .. SLOTS, '0 due' }
+local places = ARG.cursor ~= '' and cjson.decode(ARG.cursor) or { '0 ' .. SLOTS, '0 due' }
 purge_ready_lists()
 while left > 0 and #places > 0 do
   local cursor, key = string.match(table.remove(places), '^(%d+) (.*)$')
@@ -72,7 +75,9 @@ while left > 0 and #places > 0 do
     cursor = nil
   elseif key == SLOTS then
     local page = redis.call('SSCAN', KEYS[1] .. key, cursor, 'COUNT', SCAN_PAGE)
-    for _, slot in ipairs(page[2]) do places[#places + 1] = '0 limit-waiting:' .. slot end
+    for _, slot in ipairs(page[2]) do
+      places[#places + 1] = '0 limit-waiting:' .. slot
+    end
     cursor = page[1] ~= '0' and page[1]
   else
     cursor = purge_page(cursor, key, key == 'due' and 'd' or 'q')

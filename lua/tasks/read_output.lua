@@ -3,7 +3,7 @@ tasks/read_output: returns what is new in the output of tasks, or asks for a mes
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  mailbox   a LIST mailbox:<name> that the caller reads with BLPOP, see lib/output_readers
+ARGV[1]  mailbox   a LIST mailbox:<name> that the caller reads with BLPOP, see tasks/lib/output_readers
 ARGV[2...]         what readers know, at most 100 times:
          id        the task
          position  the number of the last item that was read, see tasks/emit
@@ -18,7 +18,7 @@ Returns  {page, ...}  for the first of them, as far as the budget goes. A page i
 
 The record of an unfinished task gets the flag f, so that its end and its spawns wake the readers. A user who only reads polls.
 ]]
---- @include lib/record
+--- @include tasks/lib/record
 --- @include lib/sizes
 local SLICE, SLICES_MAX, READERS_TTL_MS = 4, 64, 60000
 local budget = PAGE_BYTES
@@ -30,7 +30,9 @@ local function read_items(key, position, last)
   local items = {}
   for _ = 1, SLICES_MAX do
     local numbers = {}
-    for number = position + #items + 1, math.min(last, position + #items + SLICE) do numbers[#numbers + 1] = number end
+    for number = position + #items + 1, math.min(last, position + #items + SLICE) do
+      numbers[#numbers + 1] = number
+    end
     if #numbers == 0 or budget <= 0 then break end
     for _, item in ipairs(redis.call('HMGET', key, unpack(numbers))) do
       items[#items + 1], budget = item or '', budget - #(item or '') - 128
@@ -45,26 +47,33 @@ local function read_page(id, position, known_state, known_spawned)
   if task then
     local range = redis.pcall('HMGET', key, 'deleted', 'last')
     local last = tonumber(range[2]) or 0
-    if range.err or position < (tonumber(range[1]) or 0) or position > last then return { 'gap', spawned, items } end
+    if range.err or position < (tonumber(range[1]) or 0) or position > last then
+      return { 'gap', spawned, items }
+    end
     local has_ended = string.find('sfc', task.state, 1, true)
-    if may_write and not has_ended and not string.find(task.flags, 'f', 1, true) then
-      add_flag(task, 'f')
+    if may_write and not has_ended and not string.find(task.flags, FLAG.HAS_OUTPUT, 1, true) then
+      add_flag(task, FLAG.HAS_OUTPUT)
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
     end
     items, budget = read_items(key, position, last), budget - #task.text
     state = has_ended and position + #items == last and task.state or 'r'
-    if spawned >= 0 then spawned = tonumber(redis.pcall('HLEN', KEYS[1] .. 'spawned:' .. id)) or 0 end
+    if spawned >= 0 then
+      spawned = tonumber(redis.pcall('HLEN', KEYS[1] .. 'spawned:' .. id)) or 0
+    end
   end
-  if #items > 0 or state ~= known_state or spawned ~= known_spawned then return { state, spawned, items } end
+  if #items > 0 or state ~= known_state or spawned ~= known_spawned then
+    return { state, spawned, items }
+  end
   if not may_write then return {} end
-  redis.pcall('SADD', KEYS[1] .. 'output-readers:' .. id, ARGV[1])
+  redis.pcall('SADD', KEYS[1] .. 'output-readers:' .. id, ARG.mailbox)
   redis.call('PEXPIRE', KEYS[1] .. 'output-readers:' .. id, READERS_TTL_MS)
   return {}
 end
 
 local pages = {}
 for at = 2, #ARGV, 4 do
-  pages[#pages + 1] = read_page(ARGV[at], tonumber(ARGV[at + 1]), ARGV[at + 2], tonumber(ARGV[at + 3]))
+  pages[#pages + 1] =
+    read_page(ARGV[at], tonumber(ARGV[at + 1]), ARGV[at + 2], tonumber(ARGV[at + 3]))
   if budget <= 0 then break end
 end
 return pages

@@ -15,8 +15,8 @@ If the worker still sends heartbeats, a reply was lost, and the task loses nothi
 ended, that counts as a crash. Workers that were silent for a day are removed.
 ]]
 --- @include lib/epoch
---- @include lib/finalize_task
---- @include lib/release_claim
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/release_claim
 local FORGOTTEN_MS = 86400000
 
 -- Whether a worker was alive when one of its leases expired. A lease that nobody extends expires one lease after the
@@ -29,21 +29,33 @@ local function was_alive(worker, ended)
   return info_ms > 0 and ended - last_heartbeat < (info_ms + now - last_heartbeat) / 6
 end
 
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local grace_ms = redis.call('PTTL', KEYS[1] .. 'reclaim-grace')
 if grace_ms > 0 then return { 0, grace_ms, grace_ms } end
-local expired = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0,
-  tonumber(ARGV[2]))
+local expired = redis.call(
+  'ZRANGEBYSCORE',
+  KEYS[1] .. 'lease',
+  '-inf',
+  now,
+  'WITHSCORES',
+  'LIMIT',
+  0,
+  tonumber(ARG.limit)
+)
 local reclaimed = 0
 for i = 1, #expired, 2 do
   local member = expired[i]
   redis.call('ZREM', KEYS[1] .. 'lease', member)
   local id = string.sub(member, 1, 22)
   local task = load_record(id)
-  if task and task.state == 'r' and task.fence == string.sub(member, 24) then
+  if task and task.state == STATE.RUNNING and task.fence == string.sub(member, 24) then
     change_counter(task.queue, 'reclaimed', 1)
-    release_claim(task, 'lease-expired', not was_alive(string.match(task.worker, '^[^/]*'), tonumber(expired[i + 1])))
+    release_claim(
+      task,
+      'lease-expired',
+      not was_alive(string.match(task.worker, '^[^/]*'), tonumber(expired[i + 1]))
+    )
     reclaimed = reclaimed + 1
   elseif not task then
     add_unreadable_dead_letter(id)

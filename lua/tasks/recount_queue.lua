@@ -16,10 +16,10 @@ Returns  {{queue, ...}, {queue, problem, ...}, handled}
 Each counter is checked by itself: the running tasks of a large queue can be counted even if the ready ones cannot.
 ]]
 --- @include lib/epoch
---- @include lib/count_queue
---- @include lib/repair_counters
+--- @include tasks/lib/count_queue
+--- @include tasks/lib/repair_counters
 local ENTRIES_MAX, QUEUES_MAX = 300, 25
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local left = ENTRIES_MAX
@@ -43,7 +43,8 @@ end
 
 -- Returns the members of a ZSET, or nil if they are too many.
 local function members_of(key)
-  return fits(redis.call('ZCARD', KEYS[1] .. key)) and redis.call('ZRANGE', KEYS[1] .. key, 0, -1) or nil
+  return fits(redis.call('ZCARD', KEYS[1] .. key)) and redis.call('ZRANGE', KEYS[1] .. key, 0, -1)
+    or nil
 end
 
 -- Returns the tasks that wait for a limit as queue -> id -> bytes, or nil if they are too many.
@@ -66,16 +67,21 @@ local function ready_of(queue, sizes)
   local lists = members_of('ready-index:' .. queue)
   if not lists then return nil end
   for _, list in ipairs(lists) do
-    local tenants = string.sub(list, -1) ~= '~' and { '' } or members_of('fair:' .. queue .. ':' .. list)
+    local tenants = string.sub(list, -1) ~= '~' and { '' }
+      or members_of('fair:' .. queue .. ':' .. list)
     if not tenants then return nil end
     for _, tenant in ipairs(tenants) do
       local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant
       if not fits(redis.call('LLEN', key)) then return nil end
-      each_ready(redis.call('LRANGE', key, 0, -1), function(id, size) sizes[id] = size end)
+      each_ready(redis.call('LRANGE', key, 0, -1), function(id, size)
+        sizes[id] = size
+      end)
     end
   end
   local sum = { amount = 0, bytes = 0 }
-  for _, size in pairs(sizes) do sum.amount, sum.bytes = sum.amount + 1, sum.bytes + size end
+  for _, size in pairs(sizes) do
+    sum.amount, sum.bytes = sum.amount + 1, sum.bytes + size
+  end
   return sum
 end
 

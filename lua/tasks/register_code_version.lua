@@ -14,7 +14,7 @@ ZSET code-versions: version -> until when it counts as recent, in milliseconds. 
 local VERSIONS_MAX, key = 1000, KEYS[1] .. 'code-versions'
 -- first, as Redis allows it at maxmemory
 redis.call('ZREMRANGEBYSCORE', key, '-inf', string.format('%.0f', now))
-redis.call('ZADD', key, string.format('%.0f', now + tonumber(ARGV[2])), ARGV[1])
+redis.call('ZADD', key, string.format('%.0f', now + tonumber(ARG.keep_ms)), ARG.version)
 redis.call('ZREMRANGEBYRANK', key, 0, -VERSIONS_MAX - 1)
-redis.call('PEXPIRE', key, ARGV[2])
+redis.call('PEXPIRE', key, ARG.keep_ms)
 return 1

@@ -10,11 +10,11 @@ last     cursor    "" to begin, then what the last call returned; "" again at th
 
 Returns  {cursor, {claim, ...}}  those that were released; the others were no longer held
 ]]
---- @include lib/finalize_task
---- @include lib/release_claim
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/release_claim
 table.remove(ARGV) -- every page begins with the first claim, and skips those that are no longer held
-local crash, members, grant_keys = ARGV[1] == 'crash', { unpack(ARGV, 3) }, {}
-for claimant in string.gmatch(ARGV[2], '[^ ]+') do
+local crash, members, grant_keys = ARG.reason == 'crash', { unpack(ARGV, 3) }, {}
+for claimant in string.gmatch(ARG.claimants, '[^ ]+') do
   local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
   if last then
     for member in string.gmatch(string.match(last, '^[^ ]*(.*)$'), '[^ ]+') do
@@ -29,7 +29,7 @@ for _, member in ipairs(members) do
   if cursor == '' and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
     local id = string.sub(member, 1, 22)
     local task = load_record(id)
-    if task and task.state == 'r' then
+    if task and task.state == STATE.RUNNING then
       release_claim(task, crash and 'crashed' or 'released', crash)
       released[#released + 1] = member
     elseif not task then

@@ -14,11 +14,11 @@ Call it only when all processes of the worker are known to have ended: silence i
 living worker runs twice. What it claims after a page was read is left to the next page, or to the end of its lease.
 ]]
 --- @include lib/epoch
---- @include lib/finalize_task
---- @include lib/release_claim
-local refused = stale_epoch_error(ARGV[1])
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/release_claim
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-local crash, at = ARGV[3] == 'crash', ARGV[4] == '' and '0' or ARGV[4]
+local crash, at = ARG.reason == 'crash', ARG.cursor == '' and '0' or ARG.cursor
 local page = redis.call('ZSCAN', KEYS[1] .. 'lease', at, 'COUNT', 100)
 local cursor, released = page[1] == '0' and '' or page[1], 0
 for i = 1, #page[2], 2 do
@@ -28,10 +28,13 @@ for i = 1, #page[2], 2 do
   end
   local member = page[2][i]
   local task = load_record(string.sub(member, 1, 22))
-  local held = task and task.state == 'r' and task.fence == string.sub(member, 24)
+  local held = task and task.state == STATE.RUNNING and task.fence == string.sub(member, 24)
   -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
-  if held and string.match(task.worker, '^[^/]+') == ARGV[2]
-    and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1 then
+  if
+    held
+    and string.match(task.worker, '^[^/]+') == ARG.worker
+    and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1
+  then
     release_claim(task, crash and 'crashed' or 'released', crash)
     released = released + 1
   end

@@ -17,14 +17,27 @@ letters have no index by queue, so a queue in which a task has failed stays whil
 moment is left. The caller removes a queue only if all shards have found it, so that its totals never fall in part.
 ]]
 --- @include lib/epoch
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
 
 local function is_unused(name)
   local key, total = KEYS[1] .. 'queue:' .. name, 0
-  local values = redis.pcall('HMGET', key, 'settings', 'unused', 'failed', 'enqueued', 'succeeded', 'cancelled',
-    'waiting', 'scheduled', 'ready', 'running', 'suspended')
+  local values = redis.pcall(
+    'HMGET',
+    key,
+    'settings',
+    'unused',
+    'failed',
+    'enqueued',
+    'succeeded',
+    'cancelled',
+    'waiting',
+    'scheduled',
+    'ready',
+    'running',
+    'suspended'
+  )
   if values.err or values[1] and values[1] ~= '0 0 0 0 0' then return false end
   for i = 3, #values do
     if i > 6 and values[i] and values[i] ~= '0' then return false end
@@ -34,30 +47,40 @@ local function is_unused(name)
   if redis.call('SISMEMBER', KEYS[1] .. 'queues', name) == 0 then return true end
   local since = string.match(values[2] or '', string.format('^(%%d+) %.0f$', total))
   if not since then redis.call('HSET', key, 'unused', string.format('%.0f %.0f', now, total)) end
-  return since and now - since >= tonumber(ARGV[3])
+  return since
+    and now - since >= tonumber(ARG.unused_ms)
     and not (values[3] and redis.call('ZCOUNT', KEYS[1] .. 'dead', '-inf', since) > 0)
 end
 
 -- Names of queues and routes may contain colons, so every beginning of `rest` can be the queue.
 local function has_queue(rest)
   for at in string.gmatch(rest, '():') do
-    if redis.call('SISMEMBER', KEYS[1] .. 'queues', string.sub(rest, 1, at - 1)) == 1 then return true end
+    if redis.call('SISMEMBER', KEYS[1] .. 'queues', string.sub(rest, 1, at - 1)) == 1 then
+      return true
+    end
   end
 end
 
-if ARGV[2] == 'markers' then
+if ARG.action == 'markers' then
   local prefix = KEYS[1] .. 'marker:'
-  local page = redis.call('SCAN', ARGV[4] == '' and '0' or ARGV[4], 'MATCH', prefix .. '*', 'COUNT', '250')
+  local page = redis.call(
+    'SCAN',
+    ARG.subject == '' and '0' or ARG.subject,
+    'MATCH',
+    prefix .. '*',
+    'COUNT',
+    '250'
+  )
   for _, key in ipairs(page[2]) do
     if not has_queue(string.sub(key, #prefix + 1)) then redis.call('UNLINK', key) end
   end
   return { page[1] == '0' and '' or page[1], {} }
 end
 local unused = {}
-for name in string.gmatch(ARGV[4], '[^ ]+') do
+for name in string.gmatch(ARG.subject, '[^ ]+') do
   if is_unused(name) then unused[#unused + 1] = name end
 end
-for _, name in ipairs(ARGV[2] == 'remove' and unused or {}) do
+for _, name in ipairs(ARG.action == 'remove' and unused or {}) do
   redis.call('SREM', KEYS[1] .. 'queues', name)
   redis.call('UNLINK', KEYS[1] .. 'queue:' .. name)
 end

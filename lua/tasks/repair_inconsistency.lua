@@ -33,34 +33,50 @@ An audit reads page by page while work continues, so its suspicions may be wrong
 step, by the record of its task.
 ]]
 --- @include lib/epoch
---- @include lib/ready_lists
---- @include lib/ready_index
---- @include lib/finalize_task
---- @include lib/release_claim
---- @include lib/repair
---- @include lib/repair_limits
---- @include lib/repair_waits
---- @include lib/repair_flow
---- @include lib/repair_task
---- @include lib/repair_indexes
-local refused = stale_epoch_error(ARGV[1])
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/ready_index
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/release_claim
+--- @include tasks/lib/repair
+--- @include tasks/lib/repair_limits
+--- @include tasks/lib/repair_waits
+--- @include tasks/lib/repair_flow
+--- @include tasks/lib/repair_task
+--- @include tasks/lib/repair_indexes
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- first, as Redis allows it at maxmemory: what is wrong when Redis is full can be put right as well
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local repairs = {
-  task = repair_task, standing = repair_missing_entry, line = repair_ready_list, lease = repair_lease, due = repair_due,
-  dead = repair_dead, cancel = repair_cancel, payload = repair_payload, unique = repair_unique, queue = repair_queue,
-  slot = repair_limit_slots, park = repair_limit_waiting, orphan = repair_orphan, listening = repair_signal_waiter,
-  ripple = repair_edge_progress, waiting = repair_waiting_entry, flow = repair_flow,
+  task = repair_task,
+  standing = repair_missing_entry,
+  line = repair_ready_list,
+  lease = repair_lease,
+  due = repair_due,
+  dead = repair_dead,
+  cancel = repair_cancel,
+  payload = repair_payload,
+  unique = repair_unique,
+  queue = repair_queue,
+  slot = repair_limit_slots,
+  park = repair_limit_waiting,
+  orphan = repair_orphan,
+  listening = repair_signal_waiter,
+  ripple = repair_edge_progress,
+  waiting = repair_waiting_entry,
+  flow = repair_flow,
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
   budget = repair_leftover('budget:', 'spending of a missing task'),
   steps = repair_leftover('steps:', 'steps of a missing task'),
   output = repair_leftover('output:', 'output of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
-  spawned = repair_leftover('spawned:', 'spawn keys of a missing task'), needs = repair_needs,
+  spawned = repair_leftover('spawned:', 'spawn keys of a missing task'),
+  needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),
 }
-for at = 3, #ARGV, 2 do repairs[ARGV[at]](ARGV[at + 1]) end
+for at = 3, #ARGV, 2 do
+  repairs[ARGV[at]](ARGV[at + 1])
+end
 flush_changes()
 return findings

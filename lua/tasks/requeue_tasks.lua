@@ -13,27 +13,27 @@ Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not w
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
 old fences are refused. Unless it has succeeded, it keeps its steps and its checkpoint, and repeats waits that failed.
 Tasks that waited for it were told of its first end, and are not told of the next unless they wait again.
-Outside a flow, those that lib/propagate_completion had not reached yet wait for the next end.
+Outside a flow, those that flows/lib/propagate_completion had not reached yet wait for the next end.
 A step without a handler cannot be requeued.
 
-A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
+A flow that has failed goes on with a requeued step, by a partial retry (flows/lib/retry_flow). A flow that still runs does
 so in place of failing: its field requeued has the step's queue. A callback runs by itself.
 ]]
---- @include lib/finalize_task
+--- @include tasks/lib/finalize_task
 -- Starts its timeouts again, and takes its unique key back unless another task has it.
 local function reset_options(task)
   for letter, member in pairs({ x = 'x' .. task.id, d = 'y' .. task.id }) do
     local limit_ms = option(task, letter)
     if limit_ms then redis.call('ZADD', KEYS[1] .. 'due', now + limit_ms, member) end
   end
-  local unique = option(task, 'u')
-  if unique and not option(task, 'U') then
+  local unique = option(task, OPTION.UNIQUE)
+  if unique and not option(task, OPTION.UNIQUE_FOR) then
     redis.call('SET', KEYS[1] .. 'unique:' .. unique, task.id, 'NX')
   end
 end
 
 local function requeue(task)
-  if task.state == 'd' then
+  if task.state == STATE.SCHEDULED then
     redis.call('ZREM', KEYS[1] .. 'due', task.id)
     change_counter(task.queue, 'scheduled', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
@@ -41,16 +41,19 @@ local function requeue(task)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
     on_task_keys(task.id, 'PERSIST')
   end
-  if task.state == 's' then redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id, KEYS[1] .. 'spawned:' .. task.id) end
+  if task.state == STATE.SUCCEEDED then
+    redis.call('UNLINK', KEYS[1] .. 'steps:' .. task.id, KEYS[1] .. 'spawned:' .. task.id)
+  end
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
   local flags = string.gsub(task.flags, '[^ajrdstmnvzyiwf]', '')
-  if not option(task, 'f') then
-    local edges_done = string.match(redis.call('HGET', KEYS[1] .. 'edge-progress', task.id) or '', '^%d+')
+  if not option(task, OPTION.FLOW) then
+    local edges_done =
+      string.match(redis.call('HGET', KEYS[1] .. 'edge-progress', task.id) or '', '^%d+')
     if edges_done then
       redis.call('LTRIM', KEYS[1] .. 'children:' .. task.id, edges_done, -1)
       redis.call('HDEL', KEYS[1] .. 'edge-progress', task.id)
-      redis.call('ZREM', KEYS[1] .. 'due', 'e' .. task.id)
+      redis.call('ZREM', KEYS[1] .. 'due', DUE.NEXT_EDGES .. task.id)
     end
     flags = string.gsub(flags, 'z', '') -- the edges that were fired are gone, and all others are for its next end
   end
@@ -77,20 +80,25 @@ local results, continued = {}, {}
 for i = 2, #ARGV do
   local task = load_record(ARGV[i])
   if not task then
-    results[i - 1] = redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[i]) == 1 and 'foreign' or 'missing'
-  elseif string.find(task.flags, 'e', 1, true) then -- only its outcome is left, see lib/retention
+    results[i - 1] = redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[i]) == 1 and 'foreign'
+      or 'missing'
+  elseif string.find(task.flags, FLAG.RELEASED_NEEDS, 1, true) then -- only its outcome is left, see tasks/lib/retention
     results[i - 1] = 'missing'
-  elseif not (string.find(ARGV[1], task.state, 1, true) and string.find('dsfc', task.state, 1, true))
-    or option(task, 'w') then
+  elseif
+    not (string.find(ARG.from, task.state, 1, true) and string.find('dsfc', task.state, 1, true))
+    or option(task, OPTION.WAITS_FOR)
+  then
     results[i - 1] = task.state
   else
     requeue(task)
-    local flow = string.find(task.flags, 'z', 1, true) and option(task, 'f')
-    if option(task, 'E') then flow = nil end
+    local flow = string.find(task.flags, FLAG.END_PROPAGATED, 1, true) and option(task, OPTION.FLOW)
+    if option(task, OPTION.CALLBACK) then flow = nil end
     if flow and not continued[flow] then continued[flow] = continue_flow(flow, task) end
     results[i - 1] = flow and not continued[flow] and 'ok ' .. flow or 'ok'
   end
 end
-for flow in pairs(continued) do get_flows().continue_retry(flow) end
+for flow in pairs(continued) do
+  get_flows().continue_retry(flow)
+end
 flush_changes()
 return results

@@ -1,5 +1,5 @@
 --[[
-tasks/retain_awaited_tasks: keeps the records of tasks for a running task that waits for them, see lib/retention.
+tasks/retain_awaited_tasks: keeps the records of tasks for a running task that waits for them, see tasks/lib/retention.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -10,27 +10,37 @@ Returns  1 they are kept, 0 the claim is no longer held: nothing was changed
 
 Those of the same flow that have failed count as handled, as they would if they had failed during the wait.
 ]]
---- @include lib/record
---- @include lib/ready_lists
---- @include lib/retention
+--- @include tasks/lib/record
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/retention
 local function handle_failure(flow, id)
   local task = load_record(id)
-  if not task or option(task, 'f') ~= flow or not string.find('fc', task.state, 1, true) then return end
-  add_flag(task, 'a')
+  if
+    not task
+    or option(task, OPTION.FLOW) ~= flow
+    or not string.find('fc', task.state, 1, true)
+  then
+    return
+  end
+  add_flag(task, FLAG.FAILURE_HANDLED)
   local flow_key = KEYS[1] .. 'flow:' .. flow
-  if string.find(task.flags, 'b', 1, true) and redis.call('HGET', flow_key, 'state') == 'running' then
+  if
+    string.find(task.flags, FLAG.FAILURE_UNHANDLED, 1, true)
+    and redis.call('HGET', flow_key, 'state') == 'running'
+  then
     task.flags = string.gsub(task.flags, 'b', '')
     redis.call('HINCRBY', flow_key, 'unhandled', -1)
-    if task.state == 'f' then redis.call('HINCRBY', flow_key, 'handled', 1) end
+    if task.state == STATE.FAILED then redis.call('HINCRBY', flow_key, 'handled', 1) end
   end
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
 end
 
 -- first, as Redis allows it at maxmemory: running tasks must be able to finish
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local holder = redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) and load_record(string.sub(ARGV[1], 1, 22))
+local holder = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
+  and load_record(string.sub(ARG.member, 1, 22))
 if not holder then return 0 end
-local flow = not option(holder, 'E') and option(holder, 'f') -- a callback changes no outcome
+local flow = not option(holder, OPTION.CALLBACK) and option(holder, OPTION.FLOW) -- a callback changes no outcome
 for i = 2, #ARGV do
   get_retention().need(holder, ARGV[i], false)
   if flow then handle_failure(flow, ARGV[i]) end

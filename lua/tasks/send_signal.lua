@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      of the signal
 ARGV[2]  value     JSON that goes with it
-ARGV[3]  keep_ms   how long tasks that wait later get it as well, see lib/signal_queue; 0: not at all
+ARGV[3]  keep_ms   how long tasks that wait later get it as well, see tasks/lib/signal_queue; 0: not at all
 ARGV[4]  nonce     new for every signal; the same for its further pages, and after a lost reply
 
 Returns  {resumed, more}
@@ -18,34 +18,34 @@ stored under the nonce.
 ]]
 --- @include lib/layout
 --- @include lib/event
---- @include lib/make_ready
---- @include lib/finalize_task
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/finalize_task
 local waits = get_waits()
 local PAGE, bytes_left = 40, PAGE_BYTES
 local REMEMBERED_MS = 60000
-local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARGV[1]
-local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARGV[1] .. ':' .. ARGV[4]
-local is_kept = ARGV[3] ~= '0'
+local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARG.name
+local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.nonce
+local is_kept = ARG.keep_ms ~= '0'
 
 -- first, as Redis allows it at maxmemory: a signal frees memory
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local sent_us = redis.call('GET', nonce_key)
 if not sent_us then
-  if is_kept and not waits.keep_signal(ARGV[1], ARGV[2], ARGV[3]) then return { 'full' } end
+  if is_kept and not waits.keep_signal(ARG.name, ARG.value, ARG.keep_ms) then return { 'full' } end
   sent_us = string.format('%.0f', now_us)
   redis.call('SET', nonce_key, sent_us, 'PX', REMEMBERED_MS)
 end
 
 local function deliver(id)
   local task = load_record(id)
-  local wait = task and task.state == 'p' and waits.get(task)
-  if not wait or wait.kind ~= 'signal' or wait.name ~= ARGV[1] then return 0 end
+  local wait = task and task.state == STATE.SUSPENDED and waits.get(task)
+  if not wait or wait.kind ~= 'signal' or wait.name ~= ARG.name then return 0 end
   -- an older one comes first, if its pages have not reached this task yet
-  local value = is_kept and waits.take_signal(task, wait) or ARGV[2]
+  local value = is_kept and waits.take_signal(task, wait) or ARG.value
   bytes_left = bytes_left - #value - #task.text
   if wait.is_step then
     waits.remove(task)
-    end_task(task, 's', value, '')
+    end_task(task, STATE.SUCCEEDED, value, '')
   else
     waits.resume(task, wait, '{"value":' .. value .. '}')
   end

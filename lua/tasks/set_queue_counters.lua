@@ -15,14 +15,17 @@ ARGV[8]  bytes     of ready and scheduled tasks
 Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has changed, and nothing was done
 ]]
 --- @include lib/epoch
---- @include lib/count_queue
---- @include lib/repair_counters
-local refused = stale_epoch_error(ARGV[1])
+--- @include tasks/lib/count_queue
+--- @include tasks/lib/repair_counters
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local token = queue_token(ARGV[3])
-if token ~= ARGV[4] then return { 0, {} } end
-repair_counters(ARGV[3], {
-  ready = tonumber(ARGV[5]), scheduled = tonumber(ARGV[6]), running = tonumber(ARGV[7]), bytes = tonumber(ARGV[8]),
+local token = queue_token(ARG.queue)
+if token ~= ARG.token then return { 0, {} } end
+repair_counters(ARG.queue, {
+  ready = tonumber(ARG.ready),
+  scheduled = tonumber(ARG.scheduled),
+  running = tonumber(ARG.running),
+  bytes = tonumber(ARG.bytes),
 })
 return { 1, findings }

@@ -18,17 +18,20 @@ pages only shorten it to the new stride, which is safe to repeat. A deleted tena
 the weight 1.
 ]]
 --- @include lib/layout
---- @include lib/ready_lists
+--- @include tasks/lib/ready_lists
 --- @include lib/pages
-local tenant, weight, where, is_first, fairness = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '', get_fairness()
-local general_key, state, has_tasks = KEYS[1] .. 'tenants', read_cursor(ARGV[4]), false
+local tenant, weight, where, is_first, fairness =
+  ARG.tenant, ARG.weight, ARG.queue, ARG.cursor == '', get_fairness()
+local general_key, state, has_tasks = KEYS[1] .. 'tenants', read_cursor(ARG.cursor), false
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full
 redis.call('PERSIST', general_key)
 local key = where == '' and general_key or KEYS[1] .. 'weights:' .. where
 local old_general, old = redis.call('HGET', general_key, tenant), redis.call('HGET', key, tenant)
 if is_first and weight ~= '' then redis.call('HSET', key, tenant, weight) end
 if is_first and weight == '' then redis.call('HDEL', key, tenant) end
-if is_first and weight .. where == '' then redis.call('HDEL', KEYS[1] .. 'tenant-starts', tenant) end
+if is_first and weight .. where == '' then
+  redis.call('HDEL', KEYS[1] .. 'tenant-starts', tenant)
+end
 
 local function move_passes(queue, lists)
   local own = where == '' and redis.call('HGET', KEYS[1] .. 'weights:' .. queue, tenant)

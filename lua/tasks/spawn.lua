@@ -3,7 +3,7 @@ tasks/spawn: creates the child of a running task, unless an earlier call or run 
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  request   who asks for which child, see lib/spawn
+ARGV[1]  request   who asks for which child, see tasks/lib/spawn
 ARGV[2]  on_full   as in tasks/enqueue and tasks/enqueue_shedding
 ARGV[3...]         one group of one task, as in tasks/enqueue
 
@@ -11,16 +11,16 @@ Returns  what these two return, or, with nothing changed:
          {"stale"}          the claim is no longer held
          {"cancelled"}      the parent is being cancelled
          {"different", id}  the key belongs to this child, which has another name or other arguments
-         or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there; see lib/spawn
+         or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there; see tasks/lib/spawn
 ]]
---- @include lib/finalize_task
---- @include lib/ready_index
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/ready_index
 --- @include lib/read_only
---- @include lib/shed
---- @include lib/spawn
-local requests_at, make_room = 2, string.find(ARGV[2], '^shed') and shed_for_room
---- @include lib/create_tasks
-local answer = spawn_child(ARGV[1], function()
+--- @include tasks/lib/shed
+--- @include tasks/lib/spawn
+local requests_at, make_room = 2, string.find(ARG.on_full, '^shed') and shed_for_room
+--- @include tasks/lib/create_tasks
+local answer = spawn_child(ARG.request, function()
   return ignore_read_only == '' and read_only_error() or create_tasks()
 end)
 flush_changes()

@@ -12,26 +12,27 @@ ARGV[5]  total     as in limits/spend; "" when there is nothing to book
 Returns  1 stored; 0 the claim is no longer held; -1 the task has `most` steps already
 
 HASH steps:<id> has two fields for each step: <n>, its text, where n counts from 1 in the order of completion, and
-k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see lib/retention.
+k:<step>, which is n. The record gets the flag t, and the hash lives as long as the record, see tasks/lib/retention.
 A step that is stored again is replaced: its run was cancelled before the reply, repeated it, and goes on with this result.
 ]]
---- @include lib/record
-if ARGV[5] ~= '' then
---- @include lib/book_spending
-  book_spending(ARGV[1], tonumber(ARGV[5]))
+--- @include tasks/lib/record
+if ARG.total ~= '' then
+  --- @include limits/lib/book_spending
+  book_spending(ARG.member, tonumber(ARG.total))
 end
-if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return 0 end
+if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 -- first, as Redis allows it at maxmemory: the work is paid for, and running tasks must be able to finish
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local id = string.sub(ARGV[1], 1, 22)
+local id = string.sub(ARG.member, 1, 22)
 local key = KEYS[1] .. 'steps:' .. id
-local number = tonumber(redis.call('HGET', key, 'k:' .. ARGV[2]) or '') or math.floor(redis.call('HLEN', key) / 2) + 1
-if number > tonumber(ARGV[4]) then return -1 end
+local number = tonumber(redis.call('HGET', key, 'k:' .. ARG.step) or '')
+  or math.floor(redis.call('HLEN', key) / 2) + 1
+if number > tonumber(ARG.most) then return -1 end
 if number == 1 then
   local task = load_record(id)
   if not task then return 0 end
-  add_flag(task, 't')
+  add_flag(task, FLAG.HAS_STEPS)
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
 end
-redis.call('HSET', key, number, ARGV[3], 'k:' .. ARGV[2], number)
+redis.call('HSET', key, number, ARG.text, 'k:' .. ARG.step, number)
 return 1

@@ -7,5 +7,5 @@ ARGV[1]  worker    its name
 
 Returns  1 when it was known, else 0
 ]]
-redis.call('DEL', KEYS[1] .. 'worker:' .. ARGV[1], KEYS[1] .. 'inbox:' .. ARGV[1])
-return redis.call('ZREM', KEYS[1] .. 'workers', ARGV[1])
+redis.call('DEL', KEYS[1] .. 'worker:' .. ARG.worker, KEYS[1] .. 'inbox:' .. ARG.worker)
+return redis.call('ZREM', KEYS[1] .. 'workers', ARG.worker)

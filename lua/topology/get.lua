@@ -10,6 +10,6 @@ Returns  {version} when that is what the caller has, else
 ]]
 local key = KEYS[1] .. 'topology'
 local version = tonumber(redis.call('HGET', key, 'v') or '0') or 0
-if ARGV[1] ~= '' and tonumber(ARGV[1]) == version then return { version } end
+if ARG.known ~= '' and tonumber(ARG.known) == version then return { version } end
 local some = redis.call('HMGET', key, 'at', 'who', 'why', 'text')
 return { version, some[1] or '0', some[2] or '', some[3] or '', some[4] or '' }

@@ -7,7 +7,11 @@ ARGV[1]  cursor    "" to begin, then what the last call returned; a page has one
 
 Returns  {cursor, {{version, at_ms, who, why, text}, ...}}: up to 32, including the current one
 ]]
-local at = tonumber(ARGV[1]) or 0
+local at = tonumber(ARG.cursor) or 0
 local entry = redis.call('LINDEX', KEYS[1] .. 'topology:past', at)
-local version, at_ms, who, why, text = string.match(entry or '', '^(%d+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)$')
-return { entry and tostring(at + 1) or '', version and { { tonumber(version), at_ms, who, why, text } } or {} }
+local version, at_ms, who, why, text =
+  string.match(entry or '', '^(%d+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)$')
+return {
+  entry and tostring(at + 1) or '',
+  version and { { tonumber(version), at_ms, who, why, text } } or {},
+}

@@ -19,12 +19,12 @@ Returns  {done, version}
 The version grows even when a topology is deleted, so that everybody with an old one notices.
 ]]
 --- @include lib/epoch
---- @include lib/topology
+--- @include topology/lib/topology
 local REMEMBERED_MS = 60000
-local key, nonce_key = KEYS[1] .. 'topology', KEYS[1] .. 'event-nonce:topology:' .. ARGV[2]
+local key, nonce_key = KEYS[1] .. 'topology', KEYS[1] .. 'event-nonce:topology:' .. ARG.nonce
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', key)
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local previous = redis.call('GET', nonce_key)
 if previous then return { 1, tonumber(previous) } end
@@ -32,10 +32,18 @@ refused = wrong_store_error('')
 if refused then return refused end
 
 local version = tonumber(redis.call('HGET', key, 'v') or '0') or 0
-if ARGV[3] ~= '' and tonumber(ARGV[3]) ~= version then return { 0, version } end
-if (redis.call('HGET', key, 'text') or '') == ARGV[4] then return { 1, version } end
+if ARG.expect ~= '' and tonumber(ARG.expect) ~= version then return { 0, version } end
+if (redis.call('HGET', key, 'text') or '') == ARG.text then return { 1, version } end
 
 version = version + 1
-write_topology(ARGV[1] ~= '' and ARGV[1] or '0', version, string.format('%.0f', now), ARGV[4], ARGV[5], ARGV[6], ARGV[7])
+write_topology(
+  ARG.epoch ~= '' and ARG.epoch or '0',
+  version,
+  string.format('%.0f', now),
+  ARG.text,
+  ARG.who,
+  ARG.why,
+  ARG.summary
+)
 redis.call('SET', nonce_key, version, 'PX', REMEMBERED_MS)
 return { 1, version }

@@ -12,19 +12,28 @@ ARGV[6]  outcome   decided, no-agreement or abandoned
 
 Returns  1, or 0 if the decision was recorded before
 ]]
-if not redis.call('SET', KEYS[1] .. 'verdict-dissent:' .. ARGV[2], ARGV[3], 'NX', 'EX', 3600) then
+if
+  not redis.call(
+    'SET',
+    KEYS[1] .. 'verdict-dissent:' .. ARG.decision,
+    ARG.dissent,
+    'NX',
+    'EX',
+    3600
+  )
+then
   return 0
 end
-local records = KEYS[1] .. 'judge-records:' .. ARGV[1]
+local records = KEYS[1] .. 'judge-records:' .. ARG.group
 if redis.call('TYPE', records).ok ~= 'hash' then
   redis.call('UNLINK', records) -- damaged records begin again
 end
-for field, amount in string.gmatch(ARGV[4], '(%S+ %S+) (%d+)') do
+for field, amount in string.gmatch(ARG.counts, '(%S+ %S+) (%d+)') do
   -- a damaged counter begins again
   if type(redis.pcall('HINCRBY', records, field, amount)) == 'table' then
     redis.call('HSET', records, field, amount)
   end
 end
-redis.call('EXPIRE', records, ARGV[5])
-redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'verdict ' .. ARGV[1] .. ' ' .. ARGV[6], 1)
+redis.call('EXPIRE', records, ARG.keep_s)
+redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'verdict ' .. ARG.group .. ' ' .. ARG.outcome, 1)
 return 1

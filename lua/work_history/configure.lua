@@ -12,12 +12,17 @@ A field holds "<since_ms> <value>". A rule that is replaced keeps its time, so t
 ]]
 --- @include lib/clock
 local RULES_MAX, key = 100, KEYS[1] .. 'recorder:settings'
-if ARGV[2] == '' then
-  redis.call('HDEL', key, ARGV[1])
+if ARG.value == '' then
+  redis.call('HDEL', key, ARG.field)
   return 1
 end
-local before = redis.call('HGET', key, ARGV[1])
+local before = redis.call('HGET', key, ARG.field)
 local rules = redis.call('HLEN', key) - redis.call('HEXISTS', key, 'head-start')
-if not before and ARGV[1] ~= 'head-start' and rules >= RULES_MAX then return 0 end
-redis.call('HSET', key, ARGV[1], (string.match(before or '', '^%d+ ') or string.format('%.0f ', now)) .. ARGV[2])
+if not before and ARG.field ~= 'head-start' and rules >= RULES_MAX then return 0 end
+redis.call(
+  'HSET',
+  key,
+  ARG.field,
+  (string.match(before or '', '^%d+ ') or string.format('%.0f ', now)) .. ARG.value
+)
 return 1

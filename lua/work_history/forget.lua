@@ -11,21 +11,24 @@ ARGV[3]  version   of the task at that outcome; later summaries stay | "" remove
 
 Returns  1 if a summary was removed or the tombstone is new, else 0
 ]]
---- @include lib/memory
+--- @include memory/lib/memory
 local TOMBSTONES_MAX = 10000
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
 local tombstones = KEYS[1] .. 'task-summaries:forgotten'
-local nonce, id, version = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local nonce, id, version = ARG.nonce, ARG.id, tonumber(ARG.version)
 local found = memory.earlier_result(nonce)
 if found then return found end
 
 redis.call('ZREMRANGEBYRANK', tombstones, 0, -TOMBSTONES_MAX) -- first, as Redis allows it at maxmemory
-found = version and redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARGV[3]) or 0
+found = version and redis.call('ZADD', tombstones, memory.whole(now_us), id .. ' ' .. ARG.version)
+  or 0
 local stored = redis.call('HGETALL', summaries) -- at most 2,000
 for at = 1, #stored, 2 do
   local field, text = stored[at], stored[at + 1]
-  if string.match(text, '^%d+ %["(%w+)"') == id
-    and (not version or tonumber(string.match(text, '(%d+)%]$') or 0) <= version) then
+  if
+    string.match(text, '^%d+ %["(%w+)"') == id
+    and (not version or tonumber(string.match(text, '(%d+)%]$') or 0) <= version)
+  then
     redis.call('HDEL', summaries, field)
     redis.call('ZREM', summary_times, field)
     found = 1

@@ -8,5 +8,9 @@ Returns  {{field, value, ...}, {shard, position, ...}, has_entries, now_ms}
          has_entries   1 when memory holds an entry
 ]]
 --- @include lib/clock
-return { redis.call('HGETALL', KEYS[1] .. 'recorder:settings'), redis.call('HGETALL', KEYS[1] .. 'recorder:cursors'),
-  redis.call('EXISTS', KEYS[1] .. 'memory:known'), now }
+return {
+  redis.call('HGETALL', KEYS[1] .. 'recorder:settings'),
+  redis.call('HGETALL', KEYS[1] .. 'recorder:cursors'),
+  redis.call('EXISTS', KEYS[1] .. 'memory:known'),
+  now,
+}

@@ -17,18 +17,18 @@ ARGV[7...]         entries: for each the 13 arguments of memory/add
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
 ]]
 --- @include lib/epoch
---- @include lib/memory
+--- @include memory/lib/memory
 local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13
 local cursors = KEYS[1] .. 'recorder:cursors'
 local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
 local tombstones = KEYS[1] .. 'task-summaries:forgotten'
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
-if (redis.call('HGET', cursors, ARGV[2]) or '') ~= ARGV[3] then return 'moved' end
+if (redis.call('HGET', cursors, ARG.shard) or '') ~= ARG.after then return 'moved' end
 
 local function add_entry(ARGV)
---- @include lib/memory_add
+  --- @include memory/lib/memory_add
 end
 
 local entries, size = {}, 0
@@ -52,7 +52,9 @@ redis.call('ZCARD', tombstones)
 local function keep(hash, by_time, field, ms, text)
   redis.call('HSET', hash, field, ms .. ' ' .. text)
   redis.call('ZADD', by_time, ms, field)
-  if redis.call('ZCARD', by_time) > RECORDS_MAX then redis.call('HDEL', hash, redis.call('ZPOPMIN', by_time)[1]) end
+  if redis.call('ZCARD', by_time) > RECORDS_MAX then
+    redis.call('HDEL', hash, redis.call('ZPOPMIN', by_time)[1])
+  end
 end
 
 local function is_forgotten(summary)
@@ -60,14 +62,18 @@ local function is_forgotten(summary)
   return id and redis.call('ZSCORE', tombstones, id .. ' ' .. version)
 end
 
-for _, args in ipairs(entries) do add_entry(args) end
-for field, ms, outcomes in string.gmatch(ARGV[5], '(%S+ %S+) (%d+) ([sf]+)') do
+for _, args in ipairs(entries) do
+  add_entry(args)
+end
+for field, ms, outcomes in string.gmatch(ARG.runs, '(%S+ %S+) (%d+) ([sf]+)') do
   local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ([sf]+)$') or ''
   keep(records, times, field, ms, string.sub(before .. outcomes, -RUNS_KEPT))
 end
-for field, ms, text in string.gmatch(ARGV[6], '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
+for field, ms, text in string.gmatch(ARG.summaries, '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
   local before_ms = tonumber(redis.call('ZSCORE', summary_times, field) or 0) -- another shard may be ahead
-  if tonumber(ms) >= before_ms and not is_forgotten(text) then keep(summaries, summary_times, field, ms, text) end
+  if tonumber(ms) >= before_ms and not is_forgotten(text) then
+    keep(summaries, summary_times, field, ms, text)
+  end
 end
-redis.call('HSET', cursors, ARGV[2], ARGV[4])
+redis.call('HSET', cursors, ARG.shard, ARG.upto)
 return 'ok'

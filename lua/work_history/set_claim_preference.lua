@@ -7,12 +7,12 @@ ARGV[1]  epoch     the leader's
 ARGV[2]  head_start_ms  for how long they leave them
 ARGV[3...]         at most 1000 workers, each:
          worker    its name
-         better    see lib/claim_preference
+         better    see agents/lib/claim_preference
 
 Returns  1
 ]]
 --- @include lib/epoch
-local refused = stale_epoch_error(ARGV[1])
+local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local key = KEYS[1] .. 'claim-preference'
 redis.call('UNLINK', key)

@@ -34,13 +34,13 @@ BUGS: Final = {
         frozenset({"stale-fence", "ended-twice"}),
     ),
     "waiting-suspects-are-blamed": PlantedBug(
-        "lua/lib/release_claim.lua",
+        "lua/tasks/lib/release_claim.lua",
         "if crashed and not was_waiting then",
         "if crashed then",
         frozenset({"blame"}),
     ),
     "success-on-claim": PlantedBug(
-        "lua/lib/grant_claims.lua",
+        "lua/tasks/lib/grant_claims.lua",
         "  write_leases(members, first, claimant, nonce, lease_ms)\n",
         "  write_leases(members, first, claimant, nonce, lease_ms)\n"
         "  for i, task in ipairs(tasks) do\n"
@@ -51,25 +51,25 @@ BUGS: Final = {
         frozenset({"premature-success"}),
     ),
     "missing-enqueue": PlantedBug(
-        "lua/lib/create_tasks.lua",
+        "lua/tasks/lib/create_tasks.lua",
         "  add_record(group, id, args, size)\n  return '+'",
         "  if now % 10 > 0 then add_record(group, id, args, size) end\n  return '+'",
         frozenset({"lost"}),
     ),
     "early-join": PlantedBug(
-        "lua/lib/resolve_edges.lua",
+        "lua/flows/lib/resolve_edges.lua",
         "'left', -sum.left)",
         "'left', 0 - (tonumber(redis.call('HGET', key, 'left')) or sum.left))",
         frozenset({"flow"}),
     ),
     "early-slot-release": PlantedBug(
-        "lua/lib/limit_state.lua",
+        "lua/limits/lib/limit_state.lua",
         "return read_or_nil('ZCARD', key('slots:', slot)) or 0",
         "return read_or_nil('ZCOUNT', key('slots:', slot), now - 200, '+inf') or 0",
         frozenset({"limit"}),
     ),
     "lost-slot": PlantedBug(
-        "lua/lib/limit_state.lua",
+        "lua/limits/lib/limit_state.lua",
         "    if not held then return end\n",
         "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
@@ -85,7 +85,7 @@ BUGS: Final = {
         frozenset({"message", "session"}),
     ),
     "one-ack-for-all-groups": PlantedBug(
-        "lua/lib/channel.lua",
+        "lua/bus/lib/channel.lua",
         "local remaining = (tonumber(stored or 1) or 1) - 1",
         "local remaining = 0",
         frozenset({"message"}),
@@ -98,7 +98,7 @@ BUGS: Final = {
     ),
     "duplicate-turn": PlantedBug(
         "lua/sessions/append_turn.lua",
-        "redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])\n",
+        "redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)\n",
         "",
         frozenset({"session"}),
     ),
@@ -131,13 +131,13 @@ BUGS: Final = {
         frozenset({"message"}),
     ),
     "no-priority": PlantedBug(
-        "lua/lib/group.lua",
+        "lua/bus/lib/group.lua",
         "LANE_RANK = { c = 0, n = 2251799813685248,",
         "LANE_RANK = { c = 9007199254740992, n = 2251799813685248,",
         frozenset({"priority"}),
     ),
     "no-capacity": PlantedBug(
-        "lua/lib/channel.lua",
+        "lua/bus/lib/channel.lua",
         "return lane == 'c' and 1.1 or lane == 'l' and 0.8 or 1\n",
         "return lane == 'c' and 1.1 or 9\n",
         frozenset({"capacity"}),
@@ -149,13 +149,13 @@ BUGS: Final = {
         frozenset({"leader"}),
     ),
     "forgotten-child": PlantedBug(
-        "lua/lib/spawn.lua",
+        "lua/tasks/lib/spawn.lua",
         "  if not success then error(reply, 0) end\n",
         "  if success then return reply else error(reply, 0) end\n",
         frozenset({"side-effect"}),
     ),
     "cancel-parent-only": PlantedBug(
-        "lua/lib/retention.lua",
+        "lua/tasks/lib/retention.lua",
         "  function retention.cancel_children(task)\n",
         "  function retention.cancel_children(task)\n    if task then return end\n",
         frozenset({"descendant"}),
@@ -173,9 +173,9 @@ BUGS: Final = {
         frozenset({"answer"}),
     ),
     "always-on-success": PlantedBug(
-        "lua/lib/propagate_completion.lua",
-        "option(task, 'E') == string.sub(state, 1, 1)",
-        "option(task, 'E') == 's'",
+        "lua/flows/lib/propagate_completion.lua",
+        "      if option(task, OPTION.CALLBACK) == string.sub(state, 1, 1) then\n",
+        "      if option(task, OPTION.CALLBACK) == 's' then\n",
         frozenset({"callback"}),
     ),
     "no-other-version": PlantedBug(
@@ -185,7 +185,7 @@ BUGS: Final = {
         frozenset({"failed"}),
     ),
     "unhandled-is-rejected": PlantedBug(
-        "lua/lib/redelivery.lua",
+        "lua/bus/lib/redelivery.lua",
         "  if verdict == 'r' or verdict == 'p' then\n",
         "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
         frozenset({"unread"}),
@@ -198,7 +198,7 @@ BUGS: Final = {
     ),
     "approval-of-any-request": PlantedBug(
         "lua/tasks/resolve_approval.lua",
-        "ARGV[8] ~= (wait.request or task.id)",
+        "ARG.request ~= (wait.request or task.id)",
         "false",
         frozenset({"approval"}),
     ),
@@ -209,7 +209,7 @@ BUGS: Final = {
         frozenset({"output"}),
     ),
     "spending-counts-twice": PlantedBug(
-        "lua/lib/budget.lua",
+        "lua/limits/lib/budget.lua",
         "return math.max(0, total - before)",
         "return total",
         frozenset({"budget"}),
@@ -228,12 +228,12 @@ BUGS: Final = {
     ),
     "plan-repeats-conflicts": PlantedBug(
         "lua/plans/add_conflicts.lua",
-        "redis.call('SADD', ids, ARGV[at]) == 1",
-        "redis.call('SADD', ids, ARGV[at]) >= 0",
+        "    redis.call('SADD', ids, ARGV[at]) == 1\n",
+        "    redis.call('SADD', ids, ARGV[at]) >= 0\n",
         frozenset({"conflict"}),
     ),
     "memory-cold-is-new": PlantedBug(
-        "lua/lib/memory_add.lua",
+        "lua/memory/lib/memory_add.lua",
         "local new = state and 0 or 1",
         "local new = state and state.tier ~= 'cold' and 0 or 1",
         frozenset({"duplicate"}),

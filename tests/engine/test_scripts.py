@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.engine import scripts
+from coordq.engine import codes, scripts
 from coordq.engine.call import Call
 from coordq.engine.scripts import load
 from coordq.engine.wire import CommandEncoder
@@ -52,8 +52,8 @@ def test_a_script_is_read_with_its_header(folder: Path) -> None:
 
     assert script.source == "return ARGV[1] .. ARGV[2]\n"
     assert script.sha == hashlib.sha1(script.source.encode()).hexdigest()  # noqa: S324
-    assert script.args == ("ARGV[1] first the first", "ARGV[2] second the second")
-    assert not script.open_ended
+    assert script.args == ("first", "second")
+    assert script.rest is None
 
 
 def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
@@ -62,7 +62,7 @@ def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
     script = load("group/script")
 
     script.check(2)
-    with raises_code("script-error", match=r"without: ARGV\[2\] second the second"):
+    with raises_code("script-error", match="without: second"):
         script.check(1)
     with raises_code("script-error", match="takes 2 arguments and was called with 3"):
         script.check(3)
@@ -70,11 +70,11 @@ def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
 
 def test_an_open_ended_script_takes_any_number_of_arguments(folder: Path) -> None:
     """Some scripts take lists of members, ids or groups."""
-    text = HEADER.replace("ARGV[2]  second", "ARGV[2...]     ")
+    text = HEADER.replace("ARGV[2]  second", "ARGV[2...] others")
     (folder / "group/script.lua").write_text(text + "return 1\n")
     script = load("group/script")
 
-    assert (len(script.args), script.open_ended) == (1, True)
+    assert (len(script.args), script.rest) == (1, "others")
     script.check(1)
     script.check(100)
 
@@ -182,3 +182,48 @@ def test_a_folder_without_scripts_is_refused(
 
     with raises_code("script-missing", match="COORDQ_LUA_DIR"):
         load("tasks/unregister_worker")
+
+
+@pytest.mark.parametrize(
+    ("written", "sent"),
+    [
+        ("ARG.second, ARG_INDEX.first", "ARGV[2], 1"),
+        ("FLAG.HOLDS_SLOTS .. id", "'h' .. id"),
+        ("'[' .. FLAG.HOLDS_SLOTS\n  .. FLAG.PAID_LIMITS .. ']'", "'[hg]'"),
+        ("STATE.READY .. ' .. ' .. STATE.FAILED, '..'", "'q .. f', '..'"),
+    ],
+)
+def test_names_are_replaced(folder: Path, written: str, sent: str) -> None:
+    """Redis gets constants, so a name costs it nothing."""
+    (folder / "group/script.lua").write_text(f"{HEADER}return {written}")
+
+    assert scripts.load("group/script").source == f"return {sent}"
+
+
+@pytest.mark.parametrize("name", ["ARG.third", "FLAG.HOLD_SLOTS", "FLAGS.HOLDS_SLOTS"])
+def test_an_unknown_name_is_refused(folder: Path, name: str) -> None:
+    """Redis would notice only when it gets to that line, with half of the work done."""
+    (folder / "group/script.lua").write_text(f"{HEADER}return {name}")
+
+    with raises_code("script-error", match=f"lua/group/script.lua uses {name}"):
+        scripts.load("group/script")
+
+
+def test_named_arguments_follow_the_header(folder: Path) -> None:
+    """A wrong or missing name is refused."""
+    (folder / "group/script.lua").write_text(HEADER.replace("ARGV[2]", "ARGV[2...]"))
+    script = scripts.load("group/script")
+
+    assert script.order({"second": [2, 3], "first": 1}) == (1, 2, 3)
+    with raises_code("script-error", match="takes first, second, and was called with first, third"):
+        script.order({"first": 1, "third": []})
+
+
+def test_no_code_has_two_names() -> None:
+    """Two flags with one letter would set and clear each other."""
+    groups = [group for name, group in vars(codes).items() if name.isupper()]
+
+    assert codes.FLAG in groups
+    for group in groups:
+        letters = [letter for name, letter in vars(group).items() if name.isupper()]
+        assert len(letters) == len(set(letters)), group

@@ -11,7 +11,7 @@ from coordq.engine import scripts
 from tests.project.lua_bytecode import globals_of
 
 LUA = Path(__file__).resolve().parents[2] / "lua"
-LIBRARY = sorted((LUA / "lib").glob("*.lua"))
+LIBRARY = sorted(LUA.glob("**/lib/*.lua"))
 
 # What Redis 6.2, Redis 7 and 8, Valkey and fakeredis all offer; the others lack cmsgpack, bit,
 # struct and redis.sha1hex somewhere.
@@ -53,7 +53,7 @@ def test_a_script_uses_what_its_header_names_and_nothing_else(name: str) -> None
     fixed = set(range(1, len(script.args) + 1))
 
     assert counted_through or fixed - used - rest == set(), "in the header, not in the body"
-    assert script.open_ended or used <= fixed, "in the body, not in the header"
+    assert script.rest is not None or used <= fixed, "in the body, not in the header"
     keys = {"1", "2"} if script.checks_layout else {"1"}
     assert set(re.findall(r"\bKEYS\[(\w+)\]", code)) <= keys
 
@@ -91,7 +91,7 @@ def test_a_library_has_a_header(path: Path) -> None:
     first, second = path.read_text().splitlines()[:2]
 
     assert first == "--[["
-    assert second.startswith(f"lib/{path.stem}: ")
+    assert second.startswith(f"{path.relative_to(LUA).with_suffix('')}: ")
 
 
 def test_the_reader_of_bytecode_sees_globals() -> None:

@@ -43,7 +43,7 @@ def _read_body(body: bytes) -> dict[str, Any]:
 
 
 def read_state(state: bytes) -> dict[str, Any]:
-    """The fields of an entry that are in its state, see lua/lib/memory.lua. Raises ValueError."""
+    """The fields of an entry that are in its state, see memory/lib/memory. Raises ValueError."""
     version, created_us, count, uses, used_ms, expires_ms, _, *texts = state.decode().split(" ", 13)
     importance, tier, namespace, scope, entry_type, superseded_by, tags = texts
     return {
@@ -64,7 +64,7 @@ def read_state(state: bytes) -> dict[str, Any]:
 
 
 def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
-    """Reads rows of lua/lib/memory.lua. Those without a body, and damaged ones, are left out."""
+    """Reads rows of memory/lib/memory. Those without a body, and damaged ones, are left out."""
 
     def read_row(
         entry_id: bytes, state: bytes, body: bytes, vector: bytes, name: bytes

@@ -1,4 +1,4 @@
-"""The Redis keys of the memory, on shard 0; see `engine/keys.py` and lua/lib/memory.lua."""
+"""The Redis keys of the memory, on shard 0; see `engine/keys.py` and lua/memory/lib/memory.lua."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class PlanOptions:
 
 @dataclass(frozen=True, slots=True)
 class PlanCursor:
-    """What a replica knows about the stored plan, and how far it has read; see lua/lib/plan.lua."""
+    """What a replica knows about the stored plan, and how far it has read; see plans/lib/plan."""
 
     name: str
     shard: int

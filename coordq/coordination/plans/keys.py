@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def plan(root: str, name: str) -> str:
-    """A plan's record: HASH, see lua/lib/plan.lua."""
+    """A plan's record: HASH, see lua/plans/lib/plan.lua."""
     return f"{root}plan:{name}"
 
 
@@ -24,7 +24,7 @@ def plan_conflicts(root: str, name: str) -> str:
 
 
 def plan_runs(root: str, name: str) -> str:
-    """The tasks and flows of a plan's items, with their outcomes: HASH, lua/lib/plan_runs.lua."""
+    """The tasks and flows of a plan's items, with their outcomes: HASH, plan_runs/lib/plan_runs."""
     return f"{root}plan-runs:{name}"
 
 

@@ -1,6 +1,7 @@
 """Operations on the registry of agents, on shard 0.
 
-What two callers could decide differently is decided in lua/lib/agents. `directory.py` combines what
+What two callers could decide differently is decided in lua/agents.
+`directory.py` combines what
 is read here with what workers send.
 """
 
@@ -32,7 +33,7 @@ class UpdateResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AgentRecord:
-    """One agent as HASH agents holds it; see lua/lib/agents.lua."""
+    """One agent as HASH agents holds it; see lua/agents/lib/agents.lua."""
 
     version: int
     revision: int

@@ -1,4 +1,4 @@
-"""Operations on circuit breakers, on shard 0. lua/lib/breaker.lua decides their state."""
+"""Operations on circuit breakers, on shard 0. lua/breakers/lib/breaker.lua decides their state."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class Thresholds(JSONFields):
                 )
 
     def to_text(self) -> str:
-        """The text that Redis stores, see lua/lib/breaker.lua."""
+        """The text that Redis stores, see lua/breakers/lib/breaker.lua."""
         numbers = (
             self.failures,
             self.failure_rate,

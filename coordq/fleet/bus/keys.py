@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def stream(root: str, place: str) -> str:
-    """Messages of a channel and lane: STREAM named `<lane><channel>`, see lua/lib/channel.lua."""
+    """Messages of a channel and lane: STREAM named `<lane><channel>`, see bus/lib/channel."""
     return f"{root}bus:s:{place}"
 
 
@@ -14,7 +14,7 @@ def space(root: str, place: str) -> str:
 
 
 def groups(root: str) -> str:
-    """Consumer groups and their settings: HASH, see lua/lib/group.lua."""
+    """Consumer groups and their settings: HASH, see lua/bus/lib/group.lua."""
     return f"{root}bus:groups"
 
 
@@ -39,7 +39,7 @@ def replies(root: str, requester: str) -> str:
 
 
 def announcements(root: str) -> str:
-    """Messages of which not all groups have been told: HASH, see lua/lib/announcement.lua."""
+    """Messages of which not all groups have been told: HASH, see lua/bus/lib/announcement.lua."""
     return f"{root}bus:announcements"
 
 
@@ -49,5 +49,5 @@ def channels(root: str) -> str:
 
 
 def dead_letters(root: str) -> str:
-    """Dead letters of the bus: STREAM, capped, see lua/lib/dead_letter_message.lua."""
+    """Dead letters of the bus: STREAM, capped, see lua/bus/lib/dead_letter_message.lua."""
     return f"{root}bus:dead"

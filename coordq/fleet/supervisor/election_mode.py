@@ -1,7 +1,8 @@
 """Binds the shards of a namespace to the consensus store that elects its supervisors.
 
 The first leader that a store elects binds them. Until an operator ends that, they refuse all other
-leaders, and changes of the fleet's settings that bypass the store. See lua/lib/election_mode.lua.
+leaders, and changes of the fleet's settings that bypass the store.
+See lua/supervisor/lib/election_mode.lua.
 """
 
 from __future__ import annotations

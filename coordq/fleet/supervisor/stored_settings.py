@@ -23,7 +23,7 @@ OVERRIDES_PAGE: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class StoredTopology:
-    """A version of the topology, with the fields of lua/lib/topology.lua."""
+    """A version of the topology, with the fields of lua/topology/lib/topology.lua."""
 
     version: int = 0
     set_ms: int = 0

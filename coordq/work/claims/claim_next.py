@@ -170,7 +170,7 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
 
 
 async def _report_idle(engine: AsyncEngine, shard: int, claimant: Claimant) -> None:
-    """Says which tasks worse agents should leave to this one; see lua/lib/claim_preference.lua."""
+    """Says which tasks worse agents should leave to this one; see agents/lib/claim_preference."""
     root = keys.root(engine.namespace, shard)
     known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
     names = ("*",) if claimant.takes_any else claimant.names

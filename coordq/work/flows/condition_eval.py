@@ -1,6 +1,6 @@
 """Evaluates conditions in the worker, so that Redis need not decode a large result.
 
-lua/lib/condition.lua says what the trees mean. A malformed tree does not hold.
+lua/flows/lib/condition.lua says what the trees mean. A malformed tree does not hold.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _InvalidTree(Exception):
 
 
 def verdicts_for(conditions: Sequence[str], result: bytes) -> str:
-    """Whether each tree holds for a result, both as JSON, in the form of lib/resolve_edges.lua."""
+    """Whether each tree holds for a result, both as JSON, as flows/lib/resolve_edges wants it."""
     try:
         value = read_json(result)
         return "".join(f"\n{one}\t{'-+'[evaluate(read_json(one), value)]}" for one in conditions)

@@ -1,6 +1,6 @@
 """Conditions on the result of a parent: `quality_score > 0.8 and not flagged`.
 
-A condition is written as text and sent to Redis as a JSON tree. lua/lib/condition.lua evaluates it
+A condition is written as text and sent to Redis as a JSON tree. flows/lib/condition evaluates it
 in the script that ends the parent (the worker does, for a large result), and describes what the
 trees mean. Python's parser reads the text; nothing is executed, and whatever is not in this table
 is refused.

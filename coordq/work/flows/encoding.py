@@ -1,6 +1,6 @@
 """Encodes plans as pages of arguments for the scripts of lua/flows.
 
-lua/lib/add_flow_tasks.lua and lua/lib/edge_rules.lua describe the format.
+lua/flows/lib/add_flow_tasks.lua and lua/flows/lib/edge_rules.lua describe the format.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks names of topics, and matches them against patterns.
 
-A topic consists of words with dots between them, such as `orders.created`. lua/lib/topic.lua
+A topic consists of words with dots between them, such as `orders.created`. lua/bus/lib/topic.lua
 matches in the same way; the two are tested against each other.
 """
 

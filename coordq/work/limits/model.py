@@ -1,6 +1,6 @@
 """Named limits on starts per time (rate), running tasks (concurrency) and spending (budget).
 
-lua/lib/limit_state.lua and lua/lib/limit_admission.lua decide when a task may start.
+lua/limits/lib/limit_state.lua and lua/limits/lib/limit_admission.lua decide when a task may start.
 A task counts against the limits that it names, such as `openai` or `openai:gpt-4`, and against
 `queue:<queue>`, `task:<name>` and `tenant:<tenant>`. A limit that is set without a key applies to
 each key separately, unless another one is set for that key: `openai` applies to every
@@ -31,7 +31,7 @@ IMPLICIT_LIMITS: Final = ("queue", "task", "tenant")
 """Limits that tasks count against without naming them, each with a key."""
 UNIQUE_KEY_LIMIT: Final = "once"
 """The limit that holds back tasks with on_duplicate="keep-last"; its key is the unique key. See
-lua/lib/create_tasks.lua."""
+lua/tasks/lib/create_tasks.lua."""
 SLIDING_MAX: Final = 10_000
 """A sliding window stores the time of each start."""
 CANCEL_CONCURRENCY_MAX: Final = 100

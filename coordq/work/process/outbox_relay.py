@@ -1,4 +1,4 @@
-"""Passes the outbox entries of one shard on to the others. See lua/lib/outbox.lua.
+"""Passes the outbox entries of one shard on to the others. See lua/shards/lib/outbox.lua.
 
 Every worker does so. A relay keeps no state, so any number may work on the same entries.
 """

@@ -1,7 +1,7 @@
 """What a task is, and its states.
 
 docs/concepts/task-lifecycle.md shows which event leads from which state to which. Only the scripts
-write a task's record; lua/lib/record.lua describes its four lines.
+write a task's record; lua/tasks/lib/record.lua describes its four lines.
 """
 
 from __future__ import annotations

@@ -11,12 +11,12 @@
     K crashes after which it is a dead letter
     T tenant              l limit[:key],...         C cost in units
     M its budget in units                           N ancestors whose budgets it counts against
-    f flow                e edges, see lua/lib/edge_rules.lua
+    f flow                e edges, see lua/flows/lib/edge_rules.lua
     k its fallback task   a the task whose fallback it is
     Q conditions on its result, as percent-encoded lines; see flows/condition_eval.py
     D delay after its parents, ms
     w what it waits for, having no handler: a (approval), s:<signal>, t (time)
-    E it is a callback, see lua/lib/propagate_completion.lua
+    E it is a callback, see lua/flows/lib/propagate_completion.lua
     O its number among steps that wait for one signal after each other; only scripts read it
     P the plan that started it for an item; only scripts read it
     I digest of name and arguments, if the caller chose its id; only scripts read it
@@ -37,6 +37,7 @@ from coordq.base.ids import is_id
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
+from coordq.engine.codes import OPTION
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
@@ -46,7 +47,7 @@ NORMAL: Final = PRIORITIES.index("normal")
 MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
 MAX_CRASHES: Final = 3
-"""The default, as in lua/lib/release_claim.lua."""
+"""The default, as in lua/tasks/lib/release_claim.lua."""
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
 
@@ -90,7 +91,7 @@ class TaskSpec:
     flow: str = ""
     """The id of its flow."""
     edges: tuple[str, ...] = ()
-    """Edges to its children, as in lua/lib/edge_rules.lua; large numbers of them are stored
+    """Edges to its children, as in lua/flows/lib/edge_rules.lua; large numbers of them are stored
     apart."""
     conditions: tuple[str, ...] = ()
     """Those of its edges that were known when it was created, as JSON trees."""
@@ -141,34 +142,34 @@ def route(name: str, role: str = "", capabilities: tuple[str, ...] = ()) -> str:
 def write_spec(spec: TaskSpec) -> str:
     """Write `spec` as a line."""
     options = {
-        "p": "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
-        "r": requirement(spec.role, spec.capabilities),
-        "m": str(spec.max_attempts or ""),
-        "K": str(spec.max_crashes or ""),
-        "t": "" if spec.result_ttl is None else str(spec.result_ttl),
-        "x": str(spec.expires_ms or ""),
-        "d": str(spec.total_timeout_ms or ""),
-        "y": str(spec.timeout_ms or ""),
-        "g": str(spec.estimate_ms or ""),
-        "b": spec.backoff.encode() if spec.backoff else "",
-        "u": spec.unique,
-        "U": str(spec.unique_ms or ""),
-        "h": write_headers(spec.headers) if spec.headers else "",
-        "c": f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
-        "T": spec.tenant,
-        "l": ",".join(spec.limits),
-        "C": "" if spec.cost == 1 else format_decimal(spec.cost),
-        "M": "" if spec.budget is None else format_decimal(spec.budget),
-        "N": ",".join(spec.inherited_budgets),
-        "f": spec.flow,
-        "e": ",".join(spec.edges),
-        "Q": quote("\n".join(spec.conditions)),
-        "k": spec.fallback,
-        "a": spec.fallback_for,
-        "D": str(spec.delay_ms or ""),
-        "w": quote(spec.waits_for, safe=":"),
-        "B": ",".join(spec.depends_on),
-        "S": spec.parent,
+        OPTION.PRIORITY: "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
+        OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities),
+        OPTION.MAX_ATTEMPTS: str(spec.max_attempts or ""),
+        OPTION.MAX_CRASHES: str(spec.max_crashes or ""),
+        OPTION.RESULT_TTL: "" if spec.result_ttl is None else str(spec.result_ttl),
+        OPTION.QUEUE_TIMEOUT: str(spec.expires_ms or ""),
+        OPTION.TOTAL_TIMEOUT: str(spec.total_timeout_ms or ""),
+        OPTION.RUN_TIMEOUT: str(spec.timeout_ms or ""),
+        OPTION.ESTIMATE: str(spec.estimate_ms or ""),
+        OPTION.BACKOFF: spec.backoff.encode() if spec.backoff else "",
+        OPTION.UNIQUE: spec.unique,
+        OPTION.UNIQUE_FOR: str(spec.unique_ms or ""),
+        OPTION.HEADERS: write_headers(spec.headers) if spec.headers else "",
+        OPTION.SCHEDULE: f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
+        OPTION.TENANT: spec.tenant,
+        OPTION.LIMITS: ",".join(spec.limits),
+        OPTION.COST: "" if spec.cost == 1 else format_decimal(spec.cost),
+        OPTION.BUDGET: "" if spec.budget is None else format_decimal(spec.budget),
+        OPTION.INHERITED_BUDGETS: ",".join(spec.inherited_budgets),
+        OPTION.FLOW: spec.flow,
+        OPTION.EDGES: ",".join(spec.edges),
+        OPTION.CONDITIONS: quote("\n".join(spec.conditions)),
+        OPTION.FALLBACK: spec.fallback,
+        OPTION.FALLBACK_FOR: spec.fallback_for,
+        OPTION.DELAY_AFTER_PARENTS: str(spec.delay_ms or ""),
+        OPTION.WAITS_FOR: quote(spec.waits_for, safe=":"),
+        OPTION.DEPENDS_ON: ",".join(spec.depends_on),
+        OPTION.SPAWNED_BY: spec.parent,
     }
     given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
     return f"{spec.queue} {spec.name}{given}"
@@ -188,41 +189,47 @@ def read_spec(line: bytes) -> TaskSpec:
 def _parse(line: bytes) -> TaskSpec:
     queue, name, *given = line.decode().split(" ")
     options = dict(option.split("=", 1) for option in given)
-    role, *capabilities = options.get("r", "").split("+")
-    schedule, _, occurrence = options.get("c", "").partition("@")
+    role, *capabilities = options.get(OPTION.REQUIREMENT, "").split("+")
+    schedule, _, occurrence = options.get(OPTION.SCHEDULE, "").partition("@")
     return TaskSpec(
         queue=queue,
         name=name,
-        priority=PRIORITIES[int(options.get("p", NORMAL))],
+        priority=PRIORITIES[int(options.get(OPTION.PRIORITY, NORMAL))],
         role=role,
         capabilities=tuple(capabilities),
-        max_attempts=int(options.get("m", 0)),
-        max_crashes=int(options.get("K", 0)),
-        result_ttl=int(options["t"]) if "t" in options else None,
-        expires_ms=read_ms(options.get("x", 0)),
-        total_timeout_ms=read_ms(options.get("d", 0)),
-        timeout_ms=read_ms(options.get("y", 0)),
-        estimate_ms=read_ms(options.get("g", 0)),
-        backoff=_backoff(options.get("b")),
-        unique=options.get("u", ""),
-        unique_ms=read_ms(options.get("U", 0)),
-        headers=_headers(options["h"]) if "h" in options else {},
+        max_attempts=int(options.get(OPTION.MAX_ATTEMPTS, 0)),
+        max_crashes=int(options.get(OPTION.MAX_CRASHES, 0)),
+        result_ttl=int(options[OPTION.RESULT_TTL]) if OPTION.RESULT_TTL in options else None,
+        expires_ms=read_ms(options.get(OPTION.QUEUE_TIMEOUT, 0)),
+        total_timeout_ms=read_ms(options.get(OPTION.TOTAL_TIMEOUT, 0)),
+        timeout_ms=read_ms(options.get(OPTION.RUN_TIMEOUT, 0)),
+        estimate_ms=read_ms(options.get(OPTION.ESTIMATE, 0)),
+        backoff=_backoff(options.get(OPTION.BACKOFF)),
+        unique=options.get(OPTION.UNIQUE, ""),
+        unique_ms=read_ms(options.get(OPTION.UNIQUE_FOR, 0)),
+        headers=_headers(options[OPTION.HEADERS]) if OPTION.HEADERS in options else {},
         schedule=schedule,
         occurrence_ms=read_ms(occurrence or 0),
-        tenant=options.get("T", ""),
-        limits=tuple(filter(None, options.get("l", "").split(","))),
-        cost=check_shape(float(options["C"]), float) if "C" in options else 1.0,
-        budget=check_shape(float(options["M"]), float) if "M" in options else None,
-        inherited_budgets=tuple(filter(is_id, options.get("N", "").split(","))),
-        flow=options.get("f", ""),
-        edges=tuple(filter(None, options.get("e", "").split(","))),
-        conditions=tuple(unquote(options["Q"]).split("\n")) if "Q" in options else (),
-        fallback=options.get("k", ""),
-        fallback_for=options.get("a", ""),
-        delay_ms=read_ms(options.get("D", 0)),
-        waits_for=unquote(options.get("w", "")),
-        depends_on=tuple(filter(None, options.get("B", "").split(","))),
-        parent=options.get("S", ""),
+        tenant=options.get(OPTION.TENANT, ""),
+        limits=tuple(filter(None, options.get(OPTION.LIMITS, "").split(","))),
+        cost=check_shape(float(options[OPTION.COST]), float) if OPTION.COST in options else 1.0,
+        budget=check_shape(float(options[OPTION.BUDGET]), float)
+        if OPTION.BUDGET in options
+        else None,
+        inherited_budgets=tuple(
+            filter(is_id, options.get(OPTION.INHERITED_BUDGETS, "").split(","))
+        ),
+        flow=options.get(OPTION.FLOW, ""),
+        edges=tuple(filter(None, options.get(OPTION.EDGES, "").split(","))),
+        conditions=tuple(unquote(options[OPTION.CONDITIONS]).split("\n"))
+        if OPTION.CONDITIONS in options
+        else (),
+        fallback=options.get(OPTION.FALLBACK, ""),
+        fallback_for=options.get(OPTION.FALLBACK_FOR, ""),
+        delay_ms=read_ms(options.get(OPTION.DELAY_AFTER_PARENTS, 0)),
+        waits_for=unquote(options.get(OPTION.WAITS_FOR, "")),
+        depends_on=tuple(filter(None, options.get(OPTION.DEPENDS_ON, "").split(","))),
+        parent=options.get(OPTION.SPAWNED_BY, ""),
     )
 
 

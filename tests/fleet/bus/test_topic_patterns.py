@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordq.engine.scripts import lua_root
+from coordq.engine.scripts import library_source
 from coordq.engine.sync_engine import Engine
 from coordq.work.handlers.topics import matches
 from tests.fleet.bus.bus_shard import BusShard
@@ -32,8 +32,8 @@ PAIRS = (
 
 
 def match_in_lua(engine: Engine, wanted: str, published: str) -> bool:
-    """The result of lua/lib/topic.lua."""
-    text = lua_root().joinpath("lib", "topic.lua").read_text(encoding="utf-8")
+    """The result of lua/bus/lib/topic.lua."""
+    text = library_source("bus/lib/topic")
     source = f"{text}\nreturn topic_matches(ARGV[1], ARGV[2]) and 1 or 0"
     return bool(engine.execute(0, "EVAL", source, 0, wanted, published))
 

@@ -23,9 +23,7 @@ def first_argument(name: str) -> str:
     return "".join(scripts.load(name).args[:1])
 
 
-LEADERS_SCRIPTS = [
-    name for name in scripts.names() if first_argument(name).startswith("ARGV[1] epoch ")
-]
+LEADERS_SCRIPTS = [name for name in scripts.names() if first_argument(name) == "epoch"]
 
 
 def send(engine: Engine, name: str, shard: int, epoch: int) -> Any:

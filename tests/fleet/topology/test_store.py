@@ -18,7 +18,7 @@ from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
 HISTORY_MAX = 32
-"""As in lua/lib/topology.lua."""
+"""As in lua/topology/lib/topology.lua."""
 
 
 def mesh(*names: str) -> Topology:

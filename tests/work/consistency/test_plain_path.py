@@ -28,7 +28,7 @@ from tests.work.shard_client import ERROR, claim_request, task_request
 pytestmark = pytest.mark.integration
 
 SWITCHES = {
-    "tasks/enqueue": ("if ARGV[11] == '1'", "if false"),
+    "tasks/enqueue": ("ARGV[11] == '1'", "false"),
     "tasks/claim": ("= claim_plain(true)", "= nil"),
     "tasks/finish": ("= finish_plain()", "= nil"),
 }

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -61,11 +60,8 @@ Ask = Callable[[str, str], bool]
 
 @pytest.fixture(scope="module")
 def ask_redis(redis_url: str) -> Iterator[Ask]:
-    """`condition_holds` of lua/lib/condition.lua: (tree as JSON, result as JSON) -> bool."""
-    folder = Path(str(scripts.lua_root())) / "lib"
-    libraries = "".join(
-        (folder / name).read_text() for name in ("follow_up_budget.lua", "condition.lua")
-    )
+    """`condition_holds` of lua/flows/lib/condition.lua: (tree as JSON, result as JSON) -> bool."""
+    libraries = scripts.library_source("flows/lib/condition")
     source = f"{libraries}return condition_holds(ARGV[1], ARGV[2]) and 1 or 0"
     with redis.Redis.from_url(redis_url) as client:
         script = client.register_script(source)

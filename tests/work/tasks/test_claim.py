@@ -314,7 +314,7 @@ def test_a_call_with_too_few_arguments_is_refused(shard: ShardClient) -> None:
     shard.execute("SCRIPT", "FLUSH")
     call: Call[Any] = Call("tasks/claim", 0, ("w", "n"), lambda reply: reply)
 
-    with raises_code("script-error", match=r"ARGV\[3\] want"):
+    with raises_code("script-error", match="without: want"):
         shard.run(call)
 
 

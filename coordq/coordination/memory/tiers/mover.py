@@ -40,7 +40,7 @@ from coordq.errors import CoordqError, RedisFull
 CLIENT_TURN_MS: Final = 10_000
 """While a client moves entries, or after it failed to, others do not try for so long."""
 REVIEW_MAX: Final = 1000
-"""The most entries in memory:review, as in lua/lib/memory.lua."""
+"""The most entries in memory:review, as in lua/memory/lib/memory.lua."""
 VECTOR_BYTES_MAX: Final = 4 * 16_000
 _log = logging.getLogger("coordq")
 

@@ -18,7 +18,7 @@ HALF_LIFE_MS: Final = 7 * 86_400_000
 WARM_STRENGTH: Final = 0.05
 """A weaker entry becomes cold."""
 TEXT_BYTES: Final = 600
-"""What Redis needs for a text beside its own bytes, as in lua/lib/memory.lua."""
+"""What Redis needs for a text beside its own bytes, as in lua/memory/lib/memory.lua."""
 
 
 @dataclass(frozen=True, slots=True)

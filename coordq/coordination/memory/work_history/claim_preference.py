@@ -1,4 +1,4 @@
-"""Works out which workers leave new tasks to which others; see lua/lib/claim_preference.lua."""
+"""Works out which workers leave new tasks to which others; see agents/lib/claim_preference."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starts and reads the tasks and flows of a plan's items; see lua/lib/plan_runs.lua."""
+"""Starts and reads the tasks and flows of a plan's items; see lua/plan_runs/lib/plan_runs.lua."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -278,7 +278,7 @@ def _worker_name(claimant: str) -> str:
 
 
 def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> ItemRun:
-    """Adds what the first line of a task's record says; see lua/lib/record.lua."""
+    """Adds what the first line of a task's record says; see lua/tasks/lib/record.lua."""
     state, *rest = record.partition(b"\n")[0].decode().split(" ")
     status = _STATUS_BY_LETTER[state[0]]
     if status == "running" and progress and progress.blockers:

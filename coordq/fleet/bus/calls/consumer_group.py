@@ -81,7 +81,7 @@ class ConsumerGroup(JSONFields):
         return any(map(includes_events, self.patterns))
 
     def text(self) -> str:
-        """The value in HASH bus:groups, see lua/lib/group.lua."""
+        """The value in HASH bus:groups, see lua/bus/lib/group.lua."""
         numbers = (
             round(self.visibility_s * 1000),
             self.max_deliveries,

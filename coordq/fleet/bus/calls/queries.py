@@ -208,7 +208,7 @@ class DeliveryReport(JSONFields):
 
 
 class DeliveryLogLine(NamedTuple):
-    """A line about a message, see lua/lib/delivery_log.lua."""
+    """A line about a message, see lua/bus/lib/delivery_log.lua."""
 
     entry_id: str
     what: str

@@ -165,7 +165,7 @@ def servable(engine: Engine, shard: int, claimant: Claimant) -> list[tuple[str, 
 
 
 def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:
-    """Says which tasks worse agents should leave to this one; see lua/lib/claim_preference.lua."""
+    """Says which tasks worse agents should leave to this one; see agents/lib/claim_preference."""
     root = keys.root(engine.namespace, shard)
     known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
     names = ("*",) if claimant.takes_any else claimant.names

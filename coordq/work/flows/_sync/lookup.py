@@ -48,7 +48,7 @@ def _with_steps(engine: Engine, view: FlowView) -> FlowView:
 
 
 def _with_tracebacks(engine: Engine, steps: tuple[StepView, ...]) -> list[StepView]:
-    """Completes the errors that a page has without their tracebacks, see lua/lib/outcome.lua."""
+    """Completes the errors that a page has without their tracebacks, see tasks/lib/outcome."""
     ids = [one.id for one in steps if one.error and one.error.get("traceback", "") is None]
     records = blobs.read_records(engine, ids)
     errors = {one: read_task(one, record).error for one, record in records.items() if record}

@@ -44,7 +44,7 @@ def set_budget(engine: Engine, task: Task, cap: float) -> None:
 def _failed_descendants(engine: Engine, task_id: str) -> dict[str, Task]:
     """Reads the dead letters that count against a task's budget.
 
-    Every descendant that can run again needs the task with the budget, see lua/lib/spawn.lua.
+    Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
     """
     shard, found = shard_of(task_id), {}
     key = keys.needed_by(keys.root(engine.namespace, shard), task_id)

@@ -6,7 +6,7 @@ may be older than another, and a difference is only a suspicion. `tasks/repair_i
 each suspect again in one step, in which nothing else can change.
 
 A waiting task that has no unfinished task before it will never start, and is a suspect of the kind
-`orphan`. lua/lib/edge_rules.lua describes the edges. `api.py` does the reading.
+`orphan`. lua/flows/lib/edge_rules.lua describes the edges. `api.py` does the reading.
 """
 
 from __future__ import annotations

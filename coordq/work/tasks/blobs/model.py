@@ -29,7 +29,7 @@ class BlobReference(dict[str, Any]):
 
 
 def inline_part(line: bytes) -> bytes:
-    """Returns the JSON in the last line of a record, see lua/lib/outcome.lua."""
+    """Returns the JSON in the last line of a record, see lua/tasks/lib/outcome.lua."""
     return line.lstrip(b"@0123456789") if line[:1] == b"@" else line
 
 

@@ -101,7 +101,7 @@ class ClaimResult:
     waited_ms: int = -1
     """For how long the task in the middle was ready; -1: not known."""
     permit_requests: Sequence[bytes] = ()
-    """Tasks that need a permit before they are claimed: see lua/lib/shared_limits.lua."""
+    """Tasks that need a permit before they are claimed: see lua/limits/lib/shared_limits.lua."""
     is_held_back: bool = False
     """Whether tasks may be left that the claimant gets later: ask again after `next_due_ms`."""
 

@@ -13,7 +13,7 @@ from coordq.engine.call import Call
 from coordq.work.tasks.queues.calls import WorkerView
 
 RESTART_S: Final = 600
-"""How long a task waits for a version without a worker. `lib/group_versions` has the same time."""
+"""How long a task waits for a version without a worker, as in `bus/lib/group_versions`."""
 RENEW_S: Final = 60
 """How often a worker registers its version."""
 

@@ -1,4 +1,4 @@
-"""The counts of outcomes for each minute of the last day, which lua/lib/queue.lua writes."""
+"""The counts of outcomes for each minute of the last day, which lua/tasks/lib/queue.lua writes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Calls between shards: the bounds of a queue, outboxes, and permits for limited tasks.
 
-See lua/shards/backlog_share.lua, lua/lib/outbox.lua and lua/lib/shared_limits.lua.
+See lua/shards/backlog_share.lua, lua/shards/lib/outbox.lua and lua/limits/lib/shared_limits.lua.
 """
 
 from __future__ import annotations

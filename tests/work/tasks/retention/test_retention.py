@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -134,16 +135,19 @@ def test_a_repair_releases_what_a_lost_record_needed(shard: ShardClient) -> None
 def test_only_one_library_deletes_records() -> None:
     """The exceptions undo or replace a record within the call that writes it."""
     removal = re.compile(r"'(DEL|UNLINK|P?EXPIRE(AT)?)',[^)]*'t:'|'t:'[^\n]*'[EP]X'")
+    root = Path(str(lua_root()))
     found = {
-        f"{folder.name}/{file.name}": amount
-        for folder in lua_root().iterdir()
-        if folder.is_dir()
-        for file in folder.iterdir()
+        str(file.relative_to(root)): amount
+        for file in root.rglob("*.lua")
         if (amount := len(removal.findall(file.read_text())))
     }
 
-    exceptions = ("lib/create_tasks.lua", "lib/plain_enqueue.lua", "lib/spawn.lua")
-    assert found == {"lib/retention.lua": 2} | dict.fromkeys(exceptions, 1)
+    exceptions = (
+        "tasks/lib/create_tasks.lua",
+        "tasks/lib/plain_enqueue.lua",
+        "tasks/lib/spawn.lua",
+    )
+    assert found == {"tasks/lib/retention.lua": 2} | dict.fromkeys(exceptions, 1)
 
 
 class RandomTasks:

@@ -1,0 +1,200 @@
+--[[
+agents/lib/agents: reads and writes the registry of agents; shard 0 only.
+
+HASH agents holds a record for each known agent:
+
+  <version> <revision> <created_ms> <changed_ms> <kind>
+  <the agent's own profile: JSON>
+  <an operator's override: JSON, stronger than the line above>
+
+version counts the changes of these two lines, from 1; kind is w when workers host it, o when it runs outside of
+them. Each change of an agent, and each time it comes or leaves, takes the next revision of the whole registry, a
+number that only grows, in microseconds, even when a failover lost the last one. ZSET agents:moved ranks names by their
+revision, deleted ones included: a client with an older view asks for what changed since.
+
+Two ZSETs of pairs, read by prefix, say which workers host an agent: `agent-workers` (<agent> <worker>) and
+`worker-agents` (<worker> <agent>). A pair counts while its worker is known, so a crash needs no write. HASH
+external-agents holds `<until_ms> <ttl_ms> <load>` of agents outside workers, HASH offline-agents since when agents are
+offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is replaced.
+]]
+--- @include lib/clock
+--- @include lib/leader_event
+--- @include lib/work_budget
+local AGENTS_MAX = 10000
+local new_revision = nil
+
+local function next_revision()
+  local key = KEYS[1] .. 'agents:revision'
+  if not new_revision then
+    local last = tonumber(string.sub(string.match(redis.call('GET', key) or '', '^%d*'), 1, 16))
+      or 0
+    new_revision = string.format('%.0f', math.max(last + 1, now_us))
+    redis.call('SET', key, new_revision)
+  end
+  return new_revision
+end
+
+local function note_changed(name)
+  local key = KEYS[1] .. 'agents:moved'
+  redis.call('ZADD', key, next_revision(), name)
+  if redis.call('ZCARD', key) > AGENTS_MAX * 1.2 then
+    redis.call('ZREMRANGEBYRANK', key, 0, AGENTS_MAX * 0.1)
+  end
+end
+
+local function load_agent(name)
+  local text = redis.call('HGET', KEYS[1] .. 'agents', name)
+  if not text then return nil end
+  local version, revision, born, changed, kind, profile, override =
+    string.match(text, '^(%d+) (%d+) (%d+) (%d+) ([wo])\n([^\n]*)\n([^\n]*)$')
+  if not version then return nil end
+  return {
+    version = tonumber(version),
+    born = born,
+    kind = kind,
+    profile = profile,
+    override = override,
+  }
+end
+
+local function write_agent(name, agent)
+  local at = string.format('%.0f', now)
+  local head = agent.version .. ' ' .. next_revision() .. ' ' .. (agent.born or at) .. ' ' .. at
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'agents',
+    name,
+    head .. ' ' .. agent.kind .. '\n' .. agent.profile .. '\n' .. agent.override
+  )
+  note_changed(name)
+end
+
+-- A consensus store may have an override for an agent that Redis has lost, see supervisor/copy_overrides.
+local function new_agent(name)
+  return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
+end
+
+-- agent: as stored, if it is known. kind: w for one in a worker, o for one outside. Returns the agent, and whether it changed.
+local function set_profile(name, agent, profile, kind, who)
+  if agent and agent.profile == profile and agent.kind == kind then return agent, false end
+  local is_known = agent ~= nil
+  agent = agent or new_agent(name)
+  agent.version, agent.profile, agent.kind = agent.version + 1, profile, kind
+  write_agent(name, agent)
+  if is_known then
+    add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who)
+  end
+  return agent, true
+end
+
+local function set_override(name, agent, override, who)
+  agent.version, agent.override = agent.version + 1, override
+  write_agent(name, agent)
+  add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who)
+end
+
+-- Whether the registry has room for those of `names` that it does not know yet.
+local function has_room_for(names)
+  local new = 0
+  for _, name in ipairs(names) do
+    new = new + 1 - redis.call('HEXISTS', KEYS[1] .. 'agents', name)
+  end
+  return new == 0 or redis.call('HLEN', KEYS[1] .. 'agents') + new <= AGENTS_MAX
+end
+
+-- Returns the second words of the pairs that begin with `first`; all of them without a limit.
+local function paired_with(key, first, limit)
+  local from, to, seconds = '[' .. first .. ' ', '(' .. first .. '!', {}
+  for _, pair in ipairs(redis.call('ZRANGEBYLEX', key, from, to, 'LIMIT', 0, limit or -1)) do
+    seconds[#seconds + 1] = string.sub(pair, #first + 2)
+  end
+  return seconds
+end
+
+local function remove_pair(worker, name)
+  redis.call('ZREM', KEYS[1] .. 'worker-agents', worker .. ' ' .. name)
+  return redis.call('ZREM', KEYS[1] .. 'agent-workers', name .. ' ' .. worker)
+end
+
+local function is_alive(worker)
+  return redis.call('EXISTS', KEYS[1] .. 'worker:' .. worker) == 1
+end
+
+-- Returns how many live workers host an agent.
+local function count_hosts(name)
+  local alive = 0
+  for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do
+    alive, budget = alive + (is_alive(worker) and 1 or 0), budget - 1
+  end
+  return alive
+end
+
+local function is_external(name)
+  local text = redis.call('HGET', KEYS[1] .. 'external-agents', name)
+  return text and tonumber(string.match(text, '^%d+') or 0) > now
+end
+
+local function is_online(name)
+  local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1] -- mostly that one is alive
+  return first and is_alive(first) or is_external(name) or first and count_hosts(name) > 0
+end
+
+local function end_stand_in(name, why)
+  local text = redis.call('HGET', KEYS[1] .. 'stand-ins', name)
+  if not text then return end
+  redis.call('HDEL', KEYS[1] .. 'stand-ins', name)
+  note_changed(name)
+  add_leader_event(
+    '0',
+    'stand-in-ended',
+    name,
+    string.match(text, '^[^ ]*') .. ' stood in for it; ' .. why
+  )
+end
+
+local function note_online(name, how)
+  redis.call('HDEL', KEYS[1] .. 'offline-agents', name)
+  note_changed(name)
+  add_leader_event('0', 'agent-registered', name, how)
+  end_stand_in(name, 'it is back')
+end
+
+local function note_offline(name, how)
+  redis.call('HSET', KEYS[1] .. 'offline-agents', name, string.format('%.0f', now))
+  note_changed(name)
+  add_leader_event('0', 'agent-left', name, how)
+end
+
+-- Returns true when this was the last worker that hosted the agent.
+local function remove_host(worker, name)
+  budget = budget - 15
+  if remove_pair(worker, name) == 1 and not is_online(name) then
+    note_offline(name, 'worker ' .. worker .. ' was its last host')
+    return true
+  end
+  return false
+end
+
+-- Returns who stands in for an agent, or nil.
+local function stand_in_of(name)
+  return string.match(redis.call('HGET', KEYS[1] .. 'stand-ins', name) or '', '^[^ ]+')
+end
+
+-- Returns `ok`, or `circle` when `name` already stands in for `by`, directly or through others.
+local function set_stand_in(name, by, who)
+  if stand_in_of(name) == by then return 'ok' end
+  local other = by
+  while other do
+    if other == name then return 'circle' end
+    other = stand_in_of(other)
+  end
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'stand-ins',
+    name,
+    by .. ' ' .. who .. ' ' .. string.format('%.0f', now)
+  )
+  note_changed(name)
+  add_leader_event('0', 'stand-in', name, by .. ' stands in for it, set by ' .. who)
+  return 'ok'
+end

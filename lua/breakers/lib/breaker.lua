@@ -1,0 +1,128 @@
+--[[
+breakers/lib/breaker: reads and changes a circuit breaker, HASH breaker:<subject> on shard 0.
+
+  state     closed (also when missing), open or half-open
+  forced    open or closed: set by an operator, and nothing else counts
+  since     when it entered its state, ms
+  until     when open: when the first trial call may be made, ms
+  opened    how often it has opened
+  good      when half-open: how many trial calls succeeded
+  @<token>  when half-open: a trial call, and until when it may take, ms
+  b0 .. b9  the window, "<number of the tenth> <calls> <failures>"
+  calls, failures, refused   totals since the HASH was created
+  set       thresholds, if it has its own, in the form of THRESHOLDS below
+  who, why  who forced it, and the reason of the last change
+
+THRESHOLDS: failures, share of calls that must be failures, least calls in the window, window_ms, recovery_ms,
+trial calls when half-open.
+`coordq/fleet/breakers/model.py` has the same defaults. ZSET breakers ranks all subjects by when they were last
+written. A breaker that was not written for a day expires, unless it is forced or has its own thresholds.
+]]
+--- @include lib/clock
+--- @include lib/leader_event
+local THRESHOLDS = '5 0.5 5 60000 30000 3'
+local TENTHS, KEPT_MS = 10, 86400000
+
+-- Loads the breaker of a subject. looks: the caller will not change it.
+local function load_breaker(subject, looks)
+  local key = KEYS[1] .. 'breaker:' .. subject
+  -- first, as Redis allows it at maxmemory: calls are protected, and operators can act, when Redis is full
+  if not looks then redis.call('PERSIST', key) end
+  local breaker, flat = {}, redis.call('HGETALL', key)
+  for i = 1, #flat, 2 do
+    breaker[flat[i]] = flat[i + 1]
+  end
+  breaker.known = #flat > 0
+  if breaker.state ~= 'open' and breaker.state ~= 'half-open' then breaker.state = 'closed' end
+  if breaker.set and not string.find(breaker.set .. ' ', '^' .. string.rep('%d[%d.e-]* ', 6)) then
+    breaker.set = nil
+  end
+  local thresholds = {}
+  for word in string.gmatch(breaker.set or THRESHOLDS, '%S+') do
+    thresholds[#thresholds + 1] = tonumber(word) or 0
+  end
+  breaker.need_failures, breaker.share, breaker.least = unpack(thresholds, 1, 3)
+  breaker.window_ms, breaker.recovery_ms, breaker.probes = unpack(thresholds, 4, 6)
+  local tenth = math.floor(now / (math.max(1, breaker.window_ms) / TENTHS))
+
+  function breaker.set_fields(...)
+    redis.call('HSET', key, ...)
+  end
+
+  -- Returns calls and failures of the window.
+  function breaker.window_totals()
+    local sums = { 0, 0 }
+    for i = 0, TENTHS - 1 do
+      local number, calls, failures = string.match(breaker['b' .. i] or '', '^(%d+) (%d+) (%d+)$')
+      if number and tonumber(number) > tenth - TENTHS and tonumber(number) <= tenth then
+        sums[1], sums[2] = sums[1] + calls, sums[2] + failures
+      end
+    end
+    return sums
+  end
+
+  function breaker.add_calls(calls, failures)
+    local field = 'b' .. tenth % TENTHS
+    local number, a, b = string.match(breaker[field] or '', '^(%d+) (%d+) (%d+)$')
+    if tonumber(number or -1) ~= tenth then
+      a, b = 0, 0
+    end
+    breaker[field] = string.format('%d %d %d', tenth, a + calls, b + failures)
+    breaker.set_fields(field, breaker[field])
+  end
+
+  -- Returns how many trial calls have not ended; those that took too long do not count.
+  function breaker.count_probes()
+    local live = 0
+    for field, till in pairs(breaker) do
+      if string.sub(field, 1, 1) == '@' then
+        if (tonumber(till) or 0) > now then
+          live = live + 1
+        else
+          redis.call('HDEL', key, field)
+        end
+      end
+    end
+    return live
+  end
+
+  -- Changes the state, and deletes what belonged to the one before.
+  function breaker.change_state(state, why)
+    local obsolete = { 'good', 'until' }
+    for field in pairs(breaker) do
+      if string.match(field, '^b%d$') or string.sub(field, 1, 1) == '@' then
+        obsolete[#obsolete + 1] = field
+      end
+    end
+    redis.call('HDEL', key, unpack(obsolete))
+    for _, field in ipairs(obsolete) do
+      breaker[field] = nil
+    end
+    breaker.state, breaker.why = state, why
+    breaker.set_fields('state', state, 'since', string.format('%.0f', now), 'why', why)
+    if state == 'open' then
+      breaker['until'] = string.format('%.0f', now + breaker.recovery_ms)
+      breaker.set_fields('until', breaker['until'])
+      redis.pcall('HINCRBY', key, 'opened', 1)
+    end
+    local kinds = { open = 'breaker-opened', closed = 'breaker-closed' }
+    add_leader_event('0', kinds[state] or 'breaker-half-open', subject, why)
+  end
+
+  -- Returns how long until a call may be made, ms; 0 for now.
+  function breaker.wait_ms()
+    if breaker.forced == 'open' then return breaker.recovery_ms end
+    if breaker.state ~= 'open' then return 0 end
+    return math.max(0, math.ceil((tonumber(breaker['until'] or '') or 0) - now))
+  end
+
+  function breaker.touch()
+    redis.call('ZADD', KEYS[1] .. 'breakers', string.format('%.0f', now), subject)
+    if not breaker.forced and not breaker.set then redis.call('PEXPIRE', key, KEPT_MS) end
+  end
+
+  function breaker.key()
+    return key
+  end
+  return breaker
+end

@@ -1,0 +1,33 @@
+--[[
+bus/lib/delivery_log: records for which groups messages were stored, and which groups gave them up.
+
+Acknowledgements write nothing: a group has acknowledged what it has read, does not hold, and has not given up.
+STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM bus:delivery-log:older, which
+keeps 64 of them. Both expire a day after their last change, so a line never outlives a later one.
+
+A line: "\t<message id>\t<entry>" for each message, then "\t\r<what> <stream> <group>,<group>... <reason>\n".
+what: published, requeued, dead or dropped. Messages that were published together mostly have consecutive entries, and
+ids that differ in their last two characters. Then only these two are written, after the id of the first.
+]]
+-- ids: of the entries. headers: their envelopes, which begin with the id of the message.
+local function log_deliveries(what, stream, groups, ids, headers, reason)
+  local PAGE_BYTES, PAGES_MAX, KEPT_MS, REASON_MAX = 65536, '64', '86400000', 200
+  local key, parts, sub, size, run = KEYS[1] .. 'bus:delivery-log', {}, string.sub, 0, nil
+  for i = 1, #ids do
+    local prefix = what == 'published' and sub(headers[i], 7, 26)
+    if prefix == run and sub(ids[i], -2) ~= '-0' then
+      parts[size], parts[size + 1], size = sub(headers[i], 27, 28), parts[size], size + 1
+    else
+      parts[size + 1], parts[size + 2], size, run =
+        '\t' .. sub(headers[i], 7, 28), '\t' .. ids[i], size + 2, prefix or nil
+    end
+  end
+  local text = reason and string.match(sub(reason, 1, REASON_MAX), '^%C*') or '' -- without a traceback
+  parts[#parts + 1] = '\t\r' .. what .. ' ' .. stream .. ' ' .. groups .. ' ' .. text .. '\n'
+  if redis.call('APPEND', key, table.concat(parts)) >= PAGE_BYTES then
+    redis.call('XADD', key .. ':older', 'MAXLEN', PAGES_MAX, '*', 'lines', redis.call('GET', key))
+    redis.call('DEL', key)
+    key = key .. ':older'
+  end
+  redis.call('PEXPIRE', key, KEPT_MS)
+end

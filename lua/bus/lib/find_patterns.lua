@@ -1,0 +1,84 @@
+--[[
+bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index. Needs a table `index_ranges`.
+]]
+-- Returns members of the index (see bus/lib/pattern_index) that begin with a text. Read once in a call.
+local function indexed(text, limit)
+  index_ranges[text] = index_ranges[text]
+    or redis.call(
+      'ZRANGEBYLEX',
+      KEYS[1] .. 'bus:pattern-index',
+      '[' .. text,
+      '(' .. text .. '\127',
+      'LIMIT',
+      '0',
+      limit
+    )
+  return index_ranges[text]
+end
+
+-- Calls found(pattern, owner) for the patterns that match a name, word by word as in bus/lib/topic.
+local function find_patterns(found, rest, prefix)
+  local function report(pattern)
+    for _, member in ipairs(indexed(pattern .. ' ', '-1')) do
+      found(pattern, string.sub(member, #pattern + 2))
+    end
+  end
+  report(prefix .. '**')
+  local word, more = string.match(rest, '^([^.]+)%.?(.*)$')
+  for _, choice in ipairs(word and { word, '*' } or {}) do
+    if more == '' then report(prefix .. choice) end
+    if indexed(prefix .. choice .. '.', '1')[1] then
+      find_patterns(found, more, prefix .. choice .. '.')
+    end
+  end
+end
+
+-- Builds the index again if a build of coordq that does not know it has changed groups or capacities.
+local function check_index(version)
+  local key = KEYS[1] .. 'bus:pattern-index'
+  if version == '0' or indexed('#' .. version, '1')[1] == '#' .. version then return end
+  redis.call('UNLINK', key)
+  local all = redis.call('HGETALL', KEYS[1] .. 'bus:patterns')
+  for i = 1, #all, 2 do
+    for pattern in string.gmatch(all[i + 1], '[^ ]+') do
+      redis.call('ZADD', key, '0', pattern .. ' ' .. all[i])
+    end
+  end
+  for _, name in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:capacities')) do
+    redis.call('ZADD', key, '0', name .. ' #')
+  end
+  redis.call('ZADD', key, '0', '#' .. version)
+  index_ranges = {}
+end
+
+local function matching_groups(name)
+  local first, matching = string.sub(name, 1, 1), {}
+  if first == '@' or first == '!' then
+    local group = first == '!' and string.sub(name, 2) or name
+    if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', group) == 1 then matching[group] = true end
+  elseif first == '*' then
+    for _, group in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:groups')) do
+      if string.sub(group, 1, 1) == '@' then matching[group] = true end
+    end
+  else
+    find_patterns(function(_, owner)
+      matching[owner] = owner ~= '#' or nil
+    end, name, '')
+  end
+  return matching
+end
+
+-- HASH bus:capacities: channel or pattern -> "<entries> <bytes>"; the channel's own counts, else the longest match.
+local function capacity_of(name)
+  local MAX_ENTRIES, MAX_BYTES, best, entries, bytes = 10000, 33554432, -1, nil, nil
+  find_patterns(function(pattern, owner)
+    local weight = pattern == name and 1000 or #pattern
+    if owner ~= '#' or weight <= best then return end
+    local most, size =
+      string.match(redis.call('HGET', KEYS[1] .. 'bus:capacities', pattern) or '', '^(%d+) (%d+)$')
+    if most then
+      best, entries, bytes = weight, tonumber(most), tonumber(size)
+    end
+  end, name, '')
+  return entries or MAX_ENTRIES, bytes or MAX_BYTES
+end

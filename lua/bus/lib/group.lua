@@ -1,0 +1,76 @@
+--[[
+bus/lib/group: manages consumer groups: their settings, their unread streams, and the messages their consumers hold.
+
+HASH bus:groups: group -> "<visibility_ms> <deliveries> <ordered> <ephemeral> <abandon_ms> <events>[ <pattern>...]"
+ZSET bus:unread-index:<group>: streams (see bus/lib/channel) that may have something new for it, ranked by lane, then by
+  turns
+ZSET bus:in-flight:<group>: `<stream> <entry>` -> when it is delivered again, in milliseconds: messages that consumers
+  hold, or have returned. The native list of pending entries says which consumer holds each, and how often it was
+  delivered.
+ZSET bus:marker:<group>: its idle consumers block on this; a marker wakes one
+HASH bus:g:<group>: counters: taken, handled, again (redelivered), nacked, dead, dropped
+]]
+--- @include lib/clock
+--- @include lib/work_budget
+local LANE_RANK = { c = 0, n = 2251799813685248, l = 4503599627370496 }
+local settings_cache, counter_changes, ranks = {}, {}, {}
+
+local function parse_group_settings(text)
+  local visibility, deliveries, ordered, ephemeral, abandon, wants_events, patterns =
+    string.match(text, '^(%d+) (%d+) (%d) (%d) (%d+) (%d)(.*)$')
+  if not visibility then return nil end
+  return {
+    visibility = tonumber(visibility),
+    deliveries = tonumber(deliveries),
+    ordered = ordered == '1',
+    ephemeral = ephemeral == '1',
+    abandon = tonumber(abandon),
+    wants_events = wants_events == '1',
+    patterns = patterns,
+  }
+end
+
+-- Returns the settings of a group; nil when there is no such group, or somebody else's data.
+local function get_group_settings(group)
+  if settings_cache[group] == nil then
+    settings_cache[group] = parse_group_settings(
+      redis.call('HGET', KEYS[1] .. 'bus:groups', group) or ''
+    ) or false
+  end
+  return settings_cache[group] or nil
+end
+
+local function unread_rank(stream)
+  ranks[stream] = ranks[stream] or string.format('%d', LANE_RANK[string.sub(stream, 1, 1)] + now_us)
+  return ranks[stream]
+end
+
+local function add_markers(group, amount)
+  local key = KEYS[1] .. 'bus:marker:' .. group
+  if amount == 1 then return redis.call('ZADD', key, '0', '1') end
+  local markers = { '0', '1', '0', '2', '0', '3', '0', '4', '0', '5', '0', '6', '0', '7', '0', '8' }
+  redis.call('ZADD', key, unpack(markers, 1, math.min(2 * amount, #markers)))
+end
+
+-- Lists a stream as unread for a group, and wakes an idle consumer unless it was listed before.
+local function mark_unread(group, stream, amount)
+  if
+    redis.call('ZADD', KEYS[1] .. 'bus:unread-index:' .. group, 'NX', unread_rank(stream), stream)
+    == 1
+  then
+    add_markers(group, amount)
+  end
+end
+
+local function change_counter(group, field, by)
+  counter_changes[group] = counter_changes[group] or {}
+  counter_changes[group][field] = (counter_changes[group][field] or 0) + by
+end
+
+local function write_counters()
+  for group, counts in pairs(counter_changes) do
+    for field, by in pairs(counts) do
+      redis.pcall('HINCRBY', KEYS[1] .. 'bus:g:' .. group, field, string.format('%d', by))
+    end
+  end
+end

@@ -1,0 +1,18 @@
+--[[
+bus/lib/pattern_index: keeps the patterns of groups and capacities in an order in which a topic can be looked up.
+
+ZSET bus:pattern-index, all of score 0: "<pattern> <group>" for bus:patterns, "<pattern> #" for bus:capacities, and
+"#<version>": the value of bus:version that it is up to date with. Without that, bus/lib/find_patterns builds it again.
+]]
+-- Replaces the patterns ("pattern pattern ...") of a group, or of #, and counts that change in bus:version.
+local function change_patterns(owner, before, after)
+  local key, version = KEYS[1] .. 'bus:pattern-index', redis.call('INCR', KEYS[1] .. 'bus:version')
+  if version > 1 and redis.call('ZREM', key, '#' .. version - 1) == 0 then return end
+  for pattern in string.gmatch(before or '', '[^ ]+') do
+    redis.call('ZREM', key, pattern .. ' ' .. owner)
+  end
+  for pattern in string.gmatch(after, '[^ ]+') do
+    redis.call('ZADD', key, '0', pattern .. ' ' .. owner)
+  end
+  redis.call('ZADD', key, '0', '#' .. version)
+end

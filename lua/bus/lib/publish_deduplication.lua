@@ -1,0 +1,48 @@
+--[[
+bus/lib/publish_deduplication: remembers the messages that a handler has published, for as long as it can run again.
+
+A HASH on the shard of the channel has the field m:<message id> with the reply of bus/publish, up to 100,000 fields.
+
+For a listener the owner is "=<digest>", and the hash is bus:listener-nonces:<owner>. It expires a week after it was
+created, or by bus/expire_nonces.
+
+For a task the owner is its id, and the hash is spawned:<id> (see tasks/lib/spawn), which tasks/lib/retention deletes. A task of
+another shard learns of it by `published` in the outbox, and then needs the first message as it would need a task.
+]]
+-- Has tasks/lib/retention delete the hash of a task. Returns false if it is too late for that.
+local function link_to_task(task_id, message_id)
+  --- @include tasks/lib/record
+  --- @include shards/lib/outbox
+  if is_on_other_shard(task_id) then
+    send_to_shard(task_id, 'published', task_id, message_id)
+  else
+    local task = load_record(task_id)
+    if not task or task.state == 's' or task.state == 'c' then return false end
+    if not string.find(task.flags, 'd', 1, true) then
+      task.flags = (task.flags == '-' and '' or task.flags) .. 'd'
+      redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task), 'KEEPTTL')
+    end
+  end
+  return true
+end
+
+local function is_listener(owner)
+  return string.sub(owner, 1, 1) == '='
+end
+
+local function nonces_key(owner)
+  return KEYS[1] .. (is_listener(owner) and 'bus:listener-nonces:' or 'spawned:') .. owner
+end
+
+-- Returns whether the reply is so kept for five minutes at least; the hash of a task goes when that succeeds.
+local function save_handler_nonce(owner, message_id, reply)
+  local FIELDS_MAX, LISTENER_MS, key = 100000, 604800000, nonces_key(owner)
+  local fields = redis.call('HLEN', key)
+  if fields >= FIELDS_MAX then return false end
+  if fields == 0 and not is_listener(owner) and not link_to_task(owner, message_id) then
+    return false
+  end
+  redis.call('HSET', key, 'm:' .. message_id, reply)
+  if fields == 0 and is_listener(owner) then redis.call('PEXPIRE', key, LISTENER_MS) end
+  return is_listener(owner)
+end

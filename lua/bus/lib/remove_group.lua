@@ -1,0 +1,18 @@
+--[[
+bus/lib/remove_group: removes a consumer group; bus/cleanup then drops its messages, a page at a time.
+
+HASH bus:removed-groups: group -> why. Until all its messages are dropped the group stays with its channels, marked -,
+so that new messages are counted correctly; then the event bus-group-dropped says how many there were.
+]]
+--- @include bus/lib/pattern_index
+local function remove_group(group, why)
+  if redis.call('HDEL', KEYS[1] .. 'bus:groups', group) == 0 then return 0 end
+  change_patterns(group, redis.call('HGET', KEYS[1] .. 'bus:patterns', group), '')
+  redis.call('HDEL', KEYS[1] .. 'bus:patterns', group)
+  redis.call('HDEL', KEYS[1] .. 'bus:explicit-settings', group)
+  redis.call('SREM', KEYS[1] .. 'bus:progress-groups', group)
+  redis.call('UNLINK', KEYS[1] .. 'bus:group-versions:' .. group)
+  redis.call('HSET', KEYS[1] .. 'bus:removed-groups', group, why)
+  redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
+  return 1
+end

@@ -1,0 +1,68 @@
+--[[
+bus/lib/save_group: creates a consumer group, or changes its settings and patterns.
+
+HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or bus/subscribe has named,
+by their position in bus/lib/group. Listeners use them instead of their defaults. They are removed with the group.
+SET bus:progress-groups: the groups that subscribe to task.progress, an event that is only written for them.
+]]
+--- @include bus/lib/topic
+--- @include bus/lib/pattern_index
+local function get_explicit_settings(group)
+  local named, LEAST, MOST = {}, { 100, 1, 0, 0, 0 }, { 86400000, 1000, 1, 1, 315360000000 }
+  for at, value in
+    string.gmatch(
+      redis.call('HGET', KEYS[1] .. 'bus:explicit-settings', group) or '',
+      '([1-5])=(%d+)'
+    )
+  do
+    local position, number = tonumber(at), tonumber(value)
+    if number >= LEAST[position] and number <= MOST[position] then named[position] = number end
+  end
+  return named
+end
+
+-- Stores `named`, together with the values that `settings` has at these positions.
+local function save_explicit_settings(group, named, settings, positions)
+  local values, words = { string.match(settings, '^(%d+) (%d+) (%d) (%d) (%d+) ') }, {}
+  for _, at in ipairs(positions) do
+    named[tonumber(at)] = tonumber(values[tonumber(at)])
+  end
+  for at, value in pairs(named) do
+    words[#words + 1] = string.format('%d=%.0f', at, value)
+  end
+  if #words == 0 then return redis.call('HDEL', KEYS[1] .. 'bus:explicit-settings', group) end
+  redis.call('HSET', KEYS[1] .. 'bus:explicit-settings', group, table.concat(words, ' '))
+end
+
+local function save_group(group, settings, wants_events)
+  local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
+  if before == settings then return end
+  redis.call('HSET', KEYS[1] .. 'bus:groups', group, settings)
+  redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)
+  local patterns = string.match(settings, '^%d+ %d+ %d %d %d+ %d ?(.*)$') or ''
+  local known = redis.call('HGET', KEYS[1] .. 'bus:patterns', group)
+  if patterns == '' then
+    redis.call('HDEL', KEYS[1] .. 'bus:patterns', group)
+  else
+    redis.call('HSET', KEYS[1] .. 'bus:patterns', group, patterns)
+  end
+  redis.call('SREM', KEYS[1] .. 'bus:progress-groups', group)
+  if wants_events then
+    for pattern in string.gmatch(patterns, '[^ ]+') do
+      if topic_matches(pattern, 'task.progress') then
+        redis.call('SADD', KEYS[1] .. 'bus:progress-groups', group)
+      end
+    end
+    redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'events', group, '$', 'MKSTREAM')
+  elseif before then
+    redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
+  end
+  if not before or (known or '') ~= patterns then change_patterns(group, known, patterns) end
+  local time = redis.call('TIME')
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:g:' .. group,
+    'seen',
+    string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000))
+  )
+end

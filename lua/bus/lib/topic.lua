@@ -1,0 +1,16 @@
+--[[
+bus/lib/topic: matches topics against patterns.
+
+`*` stands for one word, `**` at the end for any number of words, even none. coordq/work/handlers/topics.py does the same; the two
+are tested against each other.
+]]
+local function topic_matches(pattern, topic)
+  local rest = topic
+  for word, dot in string.gmatch(pattern, '([^.]+)(%.?)') do
+    if word == '**' and dot == '' then return true end
+    local first, more = string.match(rest, '^([^.]+)%.?(.*)$')
+    if not first or (word ~= '*' and word ~= first) then return false end
+    rest = more
+  end
+  return rest == ''
+end

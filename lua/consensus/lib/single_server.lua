@@ -1,0 +1,29 @@
+--[[
+consensus/lib/single_server: finds out whether a failover, a restart or eviction could undo a write to this server.
+
+Scripts ask in each call, because a server can gain a replica, or restart with other settings, at any time.
+]]
+-- Returns why this server cannot keep decisions, or nil if it is alone and persistent.
+local function why_unsafe()
+  local info = ''
+  for _, section in ipairs({ 'cluster', 'replication', 'persistence', 'memory' }) do
+    local ok, text = pcall(redis.call, 'INFO', section)
+    if not ok then return 'it does not allow INFO' end
+    info = info .. text
+  end
+  local function has(line)
+    return string.find(info, '\n' .. line .. '\r', 1, true)
+  end
+  if not has('cluster_enabled:0') then return 'it is part of a Cluster' end
+  if not has('role:master') then return 'it is a replica' end
+  if not has('connected_slaves:0') then return 'it has a replica' end
+  -- Sentinels stay subscribed while a replica that they could promote is away.
+  local ok, sentinels = pcall(redis.call, 'PUBSUB', 'NUMSUB', '__sentinel__:hello')
+  if not ok then return 'it does not allow PUBSUB NUMSUB' end
+  if sentinels[2] > 0 then return 'a Sentinel monitors it' end
+  if not has('aof_enabled:1') then return 'it runs without `appendonly yes`' end
+  if not (has('maxmemory:0') or has('maxmemory_policy:noeviction')) then
+    return 'it deletes keys when it is full'
+  end
+  return nil
+end

@@ -1,0 +1,278 @@
+--[[
+limits/lib/limit_admission: decides whether a task may start by all of its limits, and what happens if not.
+
+All limits of a task are checked before any is charged. The first that refuses decides: the task waits there, see
+limits/lib/limit_state, or, if all slots are taken, the limit's policy applies. cancel-oldest and cancel-newest: of the
+tasks that hold a slot, wait for one or start now, the oldest or youngest is cancelled while there are more than
+the limit has slots; the worker of a running one is told to stop it, and its slot is free when it has. skip: the
+task that would start now is cancelled. On several shards, shard 0 decides all this: see limits/lib/shared_limits.
+]]
+--- @include limits/lib/limit_state
+local admission_module = nil
+local checks_left = 48 -- how much more a claim may do for tenants and limits; the unit is about eight commands
+
+local function get_admission()
+  if admission_module then return admission_module end
+  local COMPETITORS_MAX, INVITED_MS = 100, 1000
+  local limits, admission = get_limits(), {}
+  admission_module = admission
+  local refused_until, held_back, admitted, ended_ids, charged = {}, {}, {}, {}, {}
+
+  local has_shared = false
+
+  -- Returns the limit of a slot if this shard keeps its state for the task, or false.
+  local function own_limit(task, slot)
+    local limit = limits.get(slot)
+    if not limit or not limit.is_shared then return not task.is_remote and limit end
+    has_shared = true
+    return not limit.is_remote and limit
+  end
+
+  -- Returns when to ask again, and whether a slot is missing; nil when the task may start.
+  local function refusal(task, slot, limit)
+    local until_ms = limits.paused_until(slot)
+    if until_ms then return until_ms end
+    if not limit then return nil end
+    if
+      limit.concurrency > 0
+      and not limits.has_flag(task, FLAG.HOLDS_SLOTS)
+      and limits.count_held(slot) >= limit.concurrency
+    then
+      return limits.FOR_EVER, true
+    end
+    if limits.has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
+    local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
+    if
+      kept > 0
+      and limit.concurrency > 0
+      and limit.policy == 'q'
+      and limits.count_held(slot) + kept >= limit.concurrency
+    then
+      return now + INVITED_MS
+    end
+    if limits.has_flag(task, FLAG.PAID_LIMITS) then return nil end
+    if limit.rate > 0 then
+      local starts, next_us = limits.free_starts(slot, limit, kept + 1)
+      if starts == 0 then return math.ceil(next_us / 1000) end
+      if starts <= kept then return math.min(math.ceil(next_us / 1000), now + INVITED_MS) end
+    end
+    if limit.budget > 0 and not limits.fits_budget(slot, limit, limits.cost_of(task)) then
+      return limits.period_end(limit)
+    end
+    return nil
+  end
+
+  -- Returns the refusal: slot, limit, when to ask again, whether a slot is missing; nil when there is none.
+  function admission.find_refusal(task)
+    local known = task.flags ~= FLAG.NONE
+      and (limits.has_flag(task, FLAG.HOLDS_SLOTS) or limits.has_flag(task, FLAG.PAID_LIMITS))
+    for _, slot in ipairs(limits.slots_of(task)) do
+      local limit = own_limit(task, slot)
+      if refused_until[slot] and not known then return slot, limit, refused_until[slot] end
+      local wake_ms, needs_slot = refusal(task, slot, limit)
+      if wake_ms then return slot, limit, wake_ms, needs_slot end
+    end
+    return nil
+  end
+
+  -- Takes the slots of a task that starts, and charges its rates and budgets.
+  function admission.charge(task)
+    local holds, pays = false, false
+    for _, slot in ipairs(limits.slots_of(task)) do
+      local limit = own_limit(task, slot)
+      if limit and limit.concurrency > 0 and not limits.has_flag(task, FLAG.HOLDS_SLOTS) then
+        local birth = tonumber(string.sub(task.id, 1, 9), 32) or 0
+        redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, string.format('%.0f', birth), task.id)
+        holds = true
+      end
+      if limit then
+        checks_left, charged[slot] = checks_left - (charged[slot] and 1 or 2), true
+      end
+      if
+        limit
+        and not limits.has_flag(task, FLAG.PAID_LIMITS)
+        and not limits.has_flag(task, FLAG.HOLDS_SLOTS)
+      then
+        if limit.rate > 0 then limits.use_start(slot, limit) end
+        if limit.budget > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
+        pays = pays or limit.rate > 0 or limit.budget > 0
+      end
+    end
+    local flags = (holds and 'h' or '') .. (pays and 'g' or '')
+    if flags ~= '' then task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. flags end
+  end
+
+  local function cancel_waiting(task, slot, reason)
+    ended_ids[task.id], refused_until = true, {} -- what it held is free
+    checks_left = checks_left - 2
+    remove_from_backlog(task)
+    end_task(
+      task,
+      STATE.CANCELLED,
+      reason_json(reason, 'limit ' .. slot .. ' had no slot for it'),
+      reason
+    )
+  end
+
+  admission.cancel_waiting = cancel_waiting
+
+  local function hold_back(task, entry, slot, wake_ms)
+    checks_left = checks_left - (held_back[slot] and 0.25 or 2)
+    local batch = held_back[slot] or { wake_ms = wake_ms, entries = {} }
+    batch.wake_ms = math.min(batch.wake_ms, wake_ms)
+    batch.entries[#batch.entries + 1], batch.entries[#batch.entries + 2] = task, entry
+    held_back[slot] = batch
+  end
+
+  local function write_held_back()
+    for slot, batch in pairs(held_back) do
+      limits.add_waiting(slot, batch.entries, batch.wake_ms)
+    end
+    held_back = {}
+  end
+
+  -- Returns the admitted tasks that have not been cancelled for others since, and stores those that wait or
+  -- need a permit.
+  function admission.remaining(tasks)
+    write_held_back()
+    local left = {}
+    for _, task in ipairs(tasks) do
+      if task.state == STATE.READY and task.entry_to_ask then
+        limits.shared().add_request(task, task.entry_to_ask)
+      elseif task.state == STATE.READY then
+        left[#left + 1] = task
+      end
+    end
+    return left
+  end
+
+  local function competitors_of(task, slot)
+    local competitors = { task }
+    for _, id in ipairs(redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)) do
+      local competitor = admitted[id] or load_record(id) or limits.shared().load_permit(id)
+      if competitor and not limits.has_flag(competitor, FLAG.CANCEL_REQUESTED) then
+        competitors[#competitors + 1] = competitor
+      end
+    end
+    for _, entry in
+      ipairs(redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, COMPETITORS_MAX - 1))
+    do
+      local competitor = load_record(string.sub(entry, 1, 22))
+      if competitor and competitor.state == STATE.READY then
+        competitors[#competitors + 1] = competitor
+      end
+    end
+    local remote = has_shared
+      and redis.call('ZRANGE', KEYS[1] .. 'limit-remote:' .. slot, 0, COMPETITORS_MAX - 1)
+    for _, id in ipairs(remote or {}) do
+      competitors[#competitors + 1] = { id = id, is_remote = true }
+    end
+    return competitors
+  end
+
+  -- The shard in an id says nothing about its age.
+  local function is_older(one, other)
+    return string.sub(one.id, 1, 9) .. string.sub(one.id, 12)
+      < string.sub(other.id, 1, 9) .. string.sub(other.id, 12)
+  end
+
+  local function cancel_remote(task, slot)
+    send_to_shard(task.id, 'give-way', task.id, slot)
+    redis.call('ZREM', KEYS[1] .. 'limit-remote:' .. slot, task.id)
+    if not task.ticket then return end
+    add_flag(task, FLAG.CANCEL_REQUESTED)
+    limits.shared().save_permit(task)
+  end
+
+  local function give_way(chosen, task, slot)
+    if chosen.is_remote then return chosen == task and 'gone' or cancel_remote(chosen, slot) end
+    if chosen.state == STATE.RUNNING then
+      cancel_task(chosen, 'limit ' .. slot .. ' gave its slot to another task')
+      return nil
+    end
+    local held = limits.has_flag(chosen, FLAG.HOLDS_SLOTS)
+    cancel_waiting(chosen, slot, 'gave-way')
+    return chosen == task and 'gone' or held and 'free' or nil
+  end
+
+  -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
+  local function apply_policy(task, slot, limit)
+    if limit.is_shared and limits.shared().checks_holders(task, slot) then return nil end
+    if limit.policy == 's' then
+      if not task.is_remote then cancel_waiting(task, slot, 'skipped') end
+      return 'gone'
+    end
+    write_held_back()
+    local competitors, outcome = competitors_of(task, slot), nil
+    checks_left = checks_left - #competitors / 8
+    table.sort(competitors, is_older)
+    -- on several shards more than one may have gathered while the holders were checked
+    for at = 1, math.min(#competitors - limit.concurrency, limit.is_shared and COMPETITORS_MAX or 1) do
+      local result =
+        give_way(competitors[limit.policy == 'o' and at or #competitors + 1 - at], task, slot)
+      if outcome ~= 'gone' then outcome = result or outcome end
+    end
+    return outcome
+  end
+
+  -- For a task of another shard; returns the end of its verdict, see shards/grant_permits.
+  function admission.admit_remote(task)
+    local shared = limits.shared()
+    for _, name in ipairs(limits.slots_of(task)) do
+      redis.call('ZREM', KEYS[1] .. 'limit-remote:' .. name, task.id)
+    end
+    local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
+    shared.end_invitations(task)
+    if not slot then
+      admission.charge(task)
+      shared.save_permit(task)
+      return 'ok ' .. task.flags
+    end
+    local outcome = needs_slot and limit.policy ~= 'q' and apply_policy(task, slot, limit)
+    if outcome == 'gone' then return (limit.policy == 's' and 'skipped ' or 'gave-way ') .. slot end
+    if outcome == 'free' then return admission.admit_remote(task) end
+    shared.add_remote(slot, task, wake_ms)
+    return 'wait ' .. slot
+  end
+
+  local function ask_or_wait(task, entry, slots)
+    local slot, wake_ms = limits.shared().known_refusal(task, entry, slots)
+    if slot then
+      hold_back(task, entry, slot, wake_ms)
+    else
+      task.entry_to_ask = entry
+    end
+    return not slot or 'parked'
+  end
+
+  -- entry: from the ready list. Returns true when the task may start and was charged, or will ask for a permit;
+  -- "parked" when it waits for a limit, and false when it has ended.
+  function admission.admit(task, entry)
+    if ended_ids[task.id] then return false end
+    local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
+    if has_shared and limits.is_shard_0 then
+      limits.shared().end_invitations(task)
+    elseif has_shared and not slot then
+      local slots = limits.shared().permit_slots(task)
+      if #slots > 0 then return ask_or_wait(task, entry, slots) end
+    end
+    if not slot then
+      admission.charge(task)
+      admitted[task.id] = task
+      return true
+    end
+    local outcome = needs_slot and limit.policy ~= 'q' and apply_policy(task, slot, limit)
+    if outcome == 'gone' then return false end
+    if outcome == 'free' then return admission.admit(task, entry) end
+    if not needs_slot or limit.policy == 'q' then
+      -- the limit refuses all that follow as well; but what is left of a budget may do for a cheaper task, and an
+      -- invited one has its place
+      local is_kept = limit and limit.is_shared and limits.shared().places_kept(slot) > 0
+      if not limit or limit.budget == 0 and not is_kept then refused_until[slot] = wake_ms end
+    end
+    hold_back(task, entry, slot, wake_ms)
+    return 'parked'
+  end
+
+  return admission
+end

@@ -1,0 +1,297 @@
+--[[
+memory/lib/memory: reads and changes the entries of the agents' memory; shard 0 only. Needs lib/clock.
+
+The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
+spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
+has ids only, so that nothing forgotten can be read there. A state's `bytes` are those of its text and vector in Redis.
+ZSET memory:earlier has `<successor> <id>` for each superseded entry, so that an entry's earlier versions can be found.
+]]
+--- @include lib/clock
+local memory = { root = KEYS[1] .. 'memory:' }
+do
+  local root = memory.root
+  local NUMBERS = 7
+  local FIELDS = {
+    'version',
+    'created_us',
+    'count',
+    'uses',
+    'used_ms',
+    'expires_ms',
+    'bytes',
+    'importance',
+    'tier',
+    'namespace',
+    'scope',
+    'type',
+    'superseded_by',
+    'tags',
+  }
+  local PATTERN = '^'
+    .. string.rep('(%d+) ', NUMBERS)
+    .. '([%d.e-]+) (%l+) '
+    .. string.rep('([^ ]*) ', 4)
+    .. '(.*)$'
+  local CHANGES_MAX, NONCES_MAX, NONCE_US = 10000, 200000, 3600 * 1000000
+  -- What Redis needs beside the data, in bytes: for a state, for the key of a text, for an item of another key.
+  local STATE_BYTES, TEXT_BYTES, ITEM_BYTES = 220, 600, 110
+  local MAXMEMORY_SHARE = 0.25
+  local limit, used
+  local relinks_left = 50 -- in one script
+
+  function memory.whole(number)
+    return string.format('%.0f', number)
+  end
+
+  local function group(state)
+    return table.concat({ state.namespace, state.scope, state.type, state.tier }, ' ')
+  end
+
+  local function count(key, field, by)
+    if by == 0 or not field then return end
+    local total = redis.pcall('HINCRBY', root .. key, field, memory.whole(by))
+    if type(total) ~= 'number' or total <= 0 then redis.call('HDEL', root .. key, field) end
+  end
+
+  -- Returns a counter of memory:totals. A damaged one is 0, so that it does not stop all adds.
+  function memory.total(field)
+    local total = tonumber(redis.call('HGET', root .. 'totals', field) or 0) or 0
+    return total >= 0 and total < 2 ^ 40 and total or 0
+  end
+
+  -- Returns how many bytes of Redis the memory may use; 0 without maxmemory.
+  function memory.limit()
+    if not limit then
+      local ok, info = pcall(redis.call, 'INFO', 'memory') -- fakeredis has no INFO
+      limit =
+        math.ceil(MAXMEMORY_SHARE * tonumber(ok and string.match(info, '\nmaxmemory:(%d+)') or 0))
+    end
+    return limit
+  end
+
+  -- Estimates how many bytes the memory uses; 0 without maxmemory. Within a script the answer stays the same.
+  function memory.used()
+    if not used and memory.limit() > 0 then
+      local items = redis.call('ZCARD', root .. 'nonces') + redis.call('ZCARD', root .. 'forgotten')
+      items = items + redis.call('XLEN', root .. 'changes') + redis.call('HLEN', root .. 'counts')
+      used = memory.total('size') + ITEM_BYTES * items
+    end
+    return used or 0
+  end
+
+  -- Returns whether so many more bytes, in so many more entries, are within the limit.
+  function memory.fits(bytes, entries)
+    return memory.limit() == 0
+      or memory.used() + bytes + entries * (STATE_BYTES + TEXT_BYTES) <= limit
+  end
+
+  -- Returns the length of a capped key: `most`, or less on a small Redis.
+  local function cap(most)
+    return memory.limit() == 0 and most or math.min(most, math.max(1000, math.floor(limit / 1000)))
+  end
+
+  -- Returns the ids of up to `most` entries that an entry has superseded directly.
+  function memory.earlier(id, most)
+    local ids = redis.call(
+      'ZRANGEBYLEX',
+      root .. 'earlier',
+      '[' .. id .. ' ',
+      '(' .. id .. '!',
+      'LIMIT',
+      0,
+      most
+    )
+    for at, link in ipairs(ids) do
+      ids[at] = string.sub(link, #id + 2)
+    end
+    return ids
+  end
+
+  function memory.unlink(successor, id)
+    redis.call('ZREM', root .. 'earlier', successor .. ' ' .. id)
+  end
+
+  -- Returns what an entry adds to the counters: its group, the bytes of hot and warm, and all its bytes in Redis.
+  -- It also returns the entry's successor.
+  local function counted(state)
+    local size = STATE_BYTES + #state.namespace + #state.scope + #state.tags
+    if state.bytes > 0 then size = size + TEXT_BYTES + state.bytes end
+    local successor = state.superseded_by ~= '' and state.superseded_by or nil
+    if successor then size = size + 2 * ITEM_BYTES end
+    local bytes = state.tier == 'cold' and 0 or state.bytes
+    return { group = group(state), bytes = bytes, size = size, successor = successor }
+  end
+
+  local function recount(id, old, new)
+    if old.successor ~= new.successor then
+      if old.successor then memory.unlink(old.successor, id) end
+      if new.successor then redis.call('ZADD', root .. 'earlier', 0, new.successor .. ' ' .. id) end
+    end
+    if old.group ~= new.group then
+      count('counts', old.group, -1)
+      count('counts', new.group, 1)
+    end
+    count('totals', 'bytes', (new.bytes or 0) - (old.bytes or 0))
+    count('totals', 'size', (new.size or 0) - (old.size or 0))
+  end
+
+  -- Returns the state of an entry; nil if there is none, or it is damaged.
+  function memory.read(id)
+    local values = { string.match(redis.call('HGET', root .. 'known', id) or '', PATTERN) }
+    if not tonumber(values[NUMBERS + 1] or '') then return nil end
+    local state = {}
+    for at, name in ipairs(FIELDS) do
+      state[name] = at <= NUMBERS and tonumber(values[at]) or values[at]
+    end
+    state.counted = counted(state)
+    return state
+  end
+
+  -- Like read, and nil after the entry's time to live.
+  function memory.live(id)
+    local state = memory.read(id)
+    return state and (state.expires_ms == 0 or state.expires_ms > now) and state or nil
+  end
+
+  function memory.encode(state)
+    local values = {}
+    for at, name in ipairs(FIELDS) do
+      values[at] = at <= NUMBERS and memory.whole(state[name]) or state[name]
+    end
+    return table.concat(values, ' ')
+  end
+
+  -- Stores a state, and keeps the counters right. The version stays, and clients are not notified.
+  function memory.write(id, state)
+    redis.call('HSET', root .. 'known', id, memory.encode(state))
+    local old = state.counted or {}
+    state.counted = counted(state)
+    recount(id, old, state.counted)
+  end
+
+  -- Makes the clients read an entry again. The time tells this change from one that a failover has lost.
+  function memory.changed(id)
+    redis.call(
+      'XADD',
+      root .. 'changes',
+      'MAXLEN',
+      '~',
+      cap(CHANGES_MAX),
+      '*',
+      id,
+      memory.whole(now_us)
+    )
+  end
+
+  -- Stores a state under a new version, and notifies the clients. Versions are times, which say what is newest.
+  -- So a change that no agent made is `minor`, and adds only 1.
+  function memory.update(id, state, minor)
+    state.version = math.max(minor and 0 or now_us, state.version + 1)
+    memory.write(id, state)
+    memory.changed(id)
+  end
+
+  local function drop_body(id)
+    redis.call('UNLINK', root .. 'entry:' .. id)
+    redis.call('ZREM', root .. 'indexed', id)
+  end
+
+  -- Makes a warm entry cold. With `keep_body` it stays in Redis, and in the indexes of the clients.
+  function memory.unload(id, keep_body)
+    local state = memory.read(id)
+    redis.call('ZREM', root .. 'warm', id)
+    if not (keep_body and state) then drop_body(id) end
+    if not state then return memory.changed(id) end
+    state.tier, state.bytes = 'cold', keep_body and state.bytes or 0
+    memory.update(id, state, true)
+  end
+
+  -- Asks the leader to look at a cold entry that was used or superseded. The newest 1,000 wait.
+  function memory.review(id, state)
+    if state.tier ~= 'cold' then return end
+    redis.call('ZADD', root .. 'review', memory.whole(now_us), id)
+    redis.call('ZREMRANGEBYRANK', root .. 'review', 0, -1001)
+  end
+
+  -- Removes an entry from Redis. It leaves no tombstone.
+  function memory.delete(id)
+    local state = memory.read(id)
+    drop_body(id) -- first, as Redis allows it at maxmemory
+    redis.call('HDEL', root .. 'known', id)
+    redis.call('ZREM', root .. 'review', id)
+    redis.call('ZREM', root .. 'hot', id)
+    redis.call('ZREM', root .. 'warm', id)
+    if state then recount(id, state.counted, {}) end
+    memory.changed(id)
+  end
+
+  -- Gives the entries that `id` has superseded another successor; with '' they are current again.
+  -- Returns false if some are left for a later script.
+  function memory.relink(id, successor)
+    for _, each in ipairs(memory.earlier(id, relinks_left + 1)) do
+      if relinks_left == 0 then return false end
+      relinks_left = relinks_left - 1
+      memory.unlink(id, each)
+      local state = memory.read(each)
+      if state and state.superseded_by == id then
+        state.superseded_by = successor ~= each and successor or ''
+        memory.update(each, state, true)
+        memory.review(each, state)
+      end
+    end
+    return true
+  end
+
+  -- Removes an entry that has expired or is dropped. Those that it has superseded take its place.
+  -- Returns false if that takes another script.
+  function memory.retire(id)
+    local state = memory.read(id)
+    if not memory.relink(id, state and state.superseded_by or '') then return false end
+    memory.delete(id)
+    return true
+  end
+
+  -- Removes up to `most` hot entries whose time is over. Returns how many; `most` if more may be left.
+  function memory.expire(most)
+    local ids =
+      redis.call('ZRANGEBYSCORE', root .. 'hot', '-inf', memory.whole(now), 'LIMIT', 0, most)
+    for _, id in ipairs(ids) do
+      if not memory.retire(id) then return most end
+    end
+    return #ids
+  end
+
+  -- Returns {id, state, body, vector, embedder}, with '' for what Redis does not have.
+  function memory.row(id)
+    local state = memory.live(id)
+    local stored = state
+        and redis.pcall('HMGET', root .. 'entry:' .. id, 'body', 'vector', 'embedder')
+      or {}
+    return {
+      id,
+      state and memory.encode(state) or '',
+      stored[1] or '',
+      stored[2] or '',
+      stored[3] or '',
+    }
+  end
+
+  -- Returns the version at which an entry was forgotten, or 0.
+  function memory.forgotten(id)
+    return tonumber(redis.call('ZSCORE', root .. 'forgotten', id) or 0)
+  end
+
+  -- Returns the result, 0 or 1, of an earlier call with this nonce; nil if there was none.
+  function memory.earlier_result(nonce)
+    local score = redis.call('ZSCORE', root .. 'nonces', nonce)
+    return score and tonumber(score) % 2 or nil
+  end
+
+  function memory.keep_result(nonce, result)
+    local key = root .. 'nonces'
+    redis.call('ZADD', key, memory.whole(now_us - now_us % 2 + result), nonce)
+    local old = redis.call('ZCOUNT', key, '-inf', memory.whole(now_us - NONCE_US))
+    local surplus = math.min(10, math.max(old, redis.call('ZCARD', key) - cap(NONCES_MAX)))
+    if surplus > 0 then redis.call('ZREMRANGEBYRANK', key, 0, surplus - 1) end
+  end
+end

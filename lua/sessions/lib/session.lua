@@ -1,0 +1,224 @@
+--[[
+sessions/lib/session: manages sessions: participants, whose turn it is, and the transcript.
+
+A session is the channel ~<id>; participants read it through the group of their mailbox, @<name>.
+HASH bus:session:<id>
+  state    open | closed; why: the reason why it was closed
+  about    its subject, JSON; by: who opened it; opened, closed: when, in milliseconds
+  turn     number of the last turn; bytes: fields h and b of all turns
+  turns, most, people  the most turns, bytes and participants
+  order    free | round-robin: turns for everybody are said in the order of joining; turns for some participants at
+           any time
+  next     whose turn it is, in a round
+  idle, ttl, until  in milliseconds: how long without a turn until it is closed; how long it is kept after that; when
+           it is closed in any case, 0 for never
+HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": j joined, i invited, l left; at: the last turn when
+  they joined; nth: how many had joined or been invited before
+HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn;
+  "?<message id>" -> answered | failed, for questions: a later run repeats one that has failed
+STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, fields h and b as of any message, t
+  recipients: "*" all others, "-" nobody, or " <name> <name> "; f the speaker
+ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when sessions/cleanup has to look at it
+ZSET bus:sessions:of:<name>: open sessions of a participant
+]]
+--- @include bus/lib/group
+local SESSION_FIELDS = {
+  'state',
+  'about',
+  'by',
+  'opened',
+  'closed',
+  'why',
+  'turn',
+  'bytes',
+  'turns',
+  'most',
+  'people',
+  'order',
+  'next',
+  'idle',
+  'ttl',
+  'until',
+}
+
+-- what: sessions (those that are open) or participants (of these).
+local function count_sessions(what, by)
+  redis.pcall('HINCRBY', KEYS[1] .. 'counters', what, by)
+end
+
+local function load_session(id)
+  local read = redis.call('HMGET', KEYS[1] .. 'bus:session:' .. id, unpack(SESSION_FIELDS))
+  if not read[1] then return nil end
+  local session = { id = id }
+  for i, field in ipairs(SESSION_FIELDS) do
+    session[field] = read[i] or ''
+  end
+  for _, field in ipairs({ 'turn', 'bytes', 'turns', 'most', 'people', 'idle', 'ttl', 'until' }) do
+    session[field] = tonumber(session[field]) or 0
+  end
+  return session
+end
+
+-- Returns the participants in a state, in any order.
+local function participants_of(id, state)
+  local participants, all = {}, redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. id)
+  for i = 1, #all, 2 do
+    local status, position = string.match(all[i + 1], '^(%l) %d+ (%d+) ')
+    if status == state then
+      participants[#participants + 1] = { name = all[i], nth = tonumber(position) }
+    end
+  end
+  return participants
+end
+
+local function is_participant(id, name)
+  local text = redis.call('HGET', KEYS[1] .. 'bus:participants:' .. id, name)
+  return text and string.sub(text, 1, 1) == 'j'
+end
+
+-- Stores a participant's state; the position in the order stays what it was first.
+local function write_participant(session, name, state, role)
+  local key = KEYS[1] .. 'bus:participants:' .. session.id
+  local position = string.match(redis.call('HGET', key, name) or '', '^%l %d+ (%d+) ')
+    or redis.call('HLEN', key)
+  redis.call('HSET', key, name, state .. ' ' .. session.turn .. ' ' .. position .. ' ' .. role)
+end
+
+-- Stores when the session last changed, and when it has to be closed or deleted.
+local function touch_session(session)
+  local due = now + session.idle
+  if session.state == 'closed' then
+    due = now + session.ttl
+  elseif session['until'] > 0 then
+    due = math.min(due, session['until'])
+  end
+  redis.call('ZADD', KEYS[1] .. 'bus:sessions', string.format('%.0f', now), session.id)
+  redis.call('ZADD', KEYS[1] .. 'bus:sessions:due', string.format('%.0f', due), session.id)
+end
+
+-- Adds a turn, and lists it as unread for its recipients. recipients: as field t.
+local function add_turn(session, speaker, recipients, header, body)
+  local stream = 'n~' .. session.id
+  session.turn, session.bytes = session.turn + 1, session.bytes + #header + #body
+  redis.call(
+    'XADD',
+    KEYS[1] .. 'bus:s:' .. stream,
+    session.turn .. '-0',
+    'h',
+    header,
+    'b',
+    body,
+    't',
+    recipients,
+    'f',
+    speaker
+  )
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:session:' .. session.id,
+    'turn',
+    session.turn,
+    'bytes',
+    session.bytes
+  )
+  touch_session(session)
+  if recipients == '-' then return end
+  for _, participant in ipairs(participants_of(session.id, 'j')) do
+    local is_addressed = recipients == '*'
+      or string.find(recipients, ' ' .. participant.name .. ' ', 1, true)
+    if is_addressed and participant.name ~= speaker then
+      mark_unread('@' .. participant.name, stream, 1)
+    end
+  end
+end
+
+-- Adds a turn that nobody has said: joined, left, closed.
+local function add_notice(session, kind, about, speaker)
+  local header = { i = session.id .. '/' .. (session.turn + 1), k = kind }
+  add_turn(session, speaker or '', '*', cjson.encode(header), cjson.encode(about))
+end
+
+-- Returns whose turn follows: the next in the order of joining, and after the last the first.
+local function next_speaker(session, name)
+  local participants = participants_of(session.id, 'j')
+  table.sort(participants, function(a, b)
+    return a.nth < b.nth
+  end)
+  for i, participant in ipairs(participants) do
+    if participant.name == name then return participants[i % #participants + 1].name end
+  end
+  return participants[1] and participants[1].name or ''
+end
+
+local function pass_turn(session, name)
+  if session.order ~= 'round-robin' or session.next ~= name then return end
+  session.next = next_speaker(session, name)
+  redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', session.next)
+end
+
+-- Nothing more can be said; participants can still read everything.
+local function close_session(session, why)
+  local participants = participants_of(session.id, 'j')
+  session.state, session.why = 'closed', why
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:session:' .. session.id,
+    'state',
+    'closed',
+    'why',
+    why,
+    'closed',
+    string.format('%.0f', now)
+  )
+  add_notice(session, 'closed', { why = why })
+  count_sessions('sessions', -1)
+  if #participants > 0 then count_sessions('participants', -#participants) end
+  for _, participant in ipairs(participants) do
+    redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. participant.name, session.id)
+  end
+end
+
+-- Closes an open session whose time is over, so that this needs no supervisor. Returns the session.
+local function close_if_over(session)
+  if not session or session.state ~= 'open' then return session end
+  local due = tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', session.id) or math.huge)
+  local is_late = session['until'] > 0 and now >= session['until']
+  if is_late or due <= now then
+    redis.call('PERSIST', KEYS[1] .. 'bus:sessions') -- after a first write, Redis allows more at maxmemory
+    close_session(session, is_late and 'deadline' or 'idle')
+  end
+  return session
+end
+
+-- Returns why somebody cannot join one more session, nobody or busy; nil when they can.
+local function join_refusal(name)
+  local OPEN_MAX = 1000
+  if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', '@' .. name) == 0 then return 'nobody' end
+  if redis.call('ZCARD', KEYS[1] .. 'bus:sessions:of:' .. name) >= OPEN_MAX then return 'busy' end
+end
+
+-- from: the new participant reads everything after this turn.
+local function add_participant(session, name, role, from)
+  local group, key = '@' .. name, KEYS[1] .. 'bus:s:n~' .. session.id
+  redis.pcall('XGROUP', 'DESTROY', key, group)
+  redis.call('XGROUP', 'CREATE', key, group, from .. '-0', 'MKSTREAM')
+  redis.call('HSET', KEYS[1] .. 'bus:channel-groups:~' .. session.id, group, '+')
+  write_participant(session, name, 'j', role)
+  count_sessions('participants', 1)
+  redis.call('ZADD', KEYS[1] .. 'bus:sessions:of:' .. name, string.format('%.0f', now), session.id)
+  if from < session.turn then mark_unread(group, 'n~' .. session.id, 1) end
+end
+
+-- The group no longer reads the session, and holds nothing of it.
+local function remove_from_session(id, name)
+  local group, stream = '@' .. name, 'n~' .. id
+  for _, pending in
+    ipairs(redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group, '-', '+', 1000))
+  do
+    redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, stream .. ' ' .. pending[1])
+  end
+  redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'bus:s:' .. stream, group)
+  redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, stream)
+  redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:~' .. id, group)
+  redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. name, id)
+end

@@ -1,0 +1,32 @@
+--[[
+shards/lib/outbox: a transactional outbox, by which a script causes changes on other shards.
+
+An entry is stored together with the change that causes it. Workers and supervisors pass it on with shards/read_outbox
+and shards/apply_outbox, so it takes effect once and in order, whichever of them dies.
+
+  ZSET outbox:<shard>  entries as JSON, [number, kind, argument, ...], all text; scored by their number
+  SET outboxes         shards that have entries here
+  ZSET outbox-markers  the same shards until a worker takes them; workers block on it
+  HASH outbox-numbers  sent: the last number that was given out; <shard>: the last one that was applied from there
+
+A number is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. One that is
+decades ahead is damaged, and is ignored.
+]]
+-- to: the number of a shard, or the id of one of its tasks.
+local function send_to_shard(to, ...)
+  local shard = type(to) == 'number' and to or tonumber(string.sub(to, 10, 11), 32)
+  if not shard then return end -- not an id: somebody else's data
+  shard = string.format('%d', shard)
+  local last = tonumber(redis.call('HGET', KEYS[1] .. 'outbox-numbers', 'sent') or 0) or 0
+  local number = string.format('%.0f', last >= now_us and last < 2 * now_us and last + 1 or now_us)
+  redis.call('HSET', KEYS[1] .. 'outbox-numbers', 'sent', number)
+  redis.call('ZADD', KEYS[1] .. 'outbox:' .. shard, number, cjson.encode({ number, ... }))
+  if redis.call('SADD', KEYS[1] .. 'outboxes', shard) == 1 then
+    redis.call('ZADD', KEYS[1] .. 'outbox-markers', now, shard)
+  end
+end
+
+local function is_on_other_shard(id)
+  local shard = tonumber(string.sub(id, 10, 11), 32)
+  return shard ~= nil and shard ~= tonumber(string.match(KEYS[1], '(%d+)}:$'))
+end

@@ -1,0 +1,26 @@
+--[[
+supervisor/lib/election_mode: binds a shard to the consensus store that elects its leaders.
+
+HASH store-binding on each shard:
+  id, url       of the store; without them the shard is in lease mode
+  epoch         the only one that may write, see supervisor/confirm_leader
+  majority      until when, in ms since 1970, a majority of the voters counts as reachable from this Redis
+  on-minority   the leader's setting; forced: an operator keeps the shard writable until there is a majority again
+  unbound       when an operator last chose lease mode, in microseconds since 1970
+  copying, copied  the version of the fleet's settings whose copy was last begun, and completed; shard 0 only
+]]
+local BINDING_KEY = KEYS[1] .. 'store-binding'
+
+-- Returns the error for a caller that does not use the store of this shard, or nil. id: '' for no store.
+local function wrong_store_error(id)
+  local bound = redis.call('HMGET', BINDING_KEY, 'id', 'url')
+  if not bound[1] or bound[1] == id then return nil end
+  return redis.error_reply('WRONGSTORE ' .. (bound[2] or '?'))
+end
+
+-- Returns 0 for a field that is missing or damaged.
+local function binding_number(field)
+  local number =
+    tonumber(string.match(redis.call('HGET', BINDING_KEY, field) or '', '^%d+$') or '0')
+  return number < 2 ^ 53 and number or 0
+end

@@ -1,0 +1,54 @@
+--[[
+supervisor/lib/leader: lists the supervisors, and reads who leads them; shard 0 only.
+
+STRING leader, `<name> <epoch> <since_ms> <settings>`, expires with the leader's lease. STRING last-leader,
+`<name>` or `<name> resigned`, still names the last winner after that, and STRING leader-seen says when it last led.
+]]
+--- @include lib/clock
+--- @include lib/leader_event
+local FORGOTTEN_MS = 3600000
+local KEPT_LEASES = 4
+
+local function get_leader()
+  local text = redis.call('GET', KEYS[1] .. 'leader')
+  if not text then return nil end
+  local name, epoch, since, settings = string.match(text, '^([^ ]+) (%d+) (%d+) (.*)$')
+  if not name then return nil end
+  return { name = name, epoch = epoch, since = since, settings = settings }
+end
+
+local function list_supervisor(name, lease_ms, info)
+  redis.call('ZADD', KEYS[1] .. 'supervisors', now, name)
+  redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'supervisors', '-inf', now - FORGOTTEN_MS)
+  redis.call('SET', KEYS[1] .. 'supervisor:' .. name, info, 'PX', KEPT_LEASES * lease_ms)
+end
+
+local function describe_predecessor(name)
+  local last = redis.call('GET', KEYS[1] .. 'last-leader')
+  if not last then return '' end
+  local predecessor, resigned = string.match(last, '^([^ ]+)(.*)$')
+  if predecessor == name then return ' after a pause' end
+  return ' after ' .. predecessor .. (resigned ~= '' and ' resigned' or ' went silent')
+end
+
+local function note_leading()
+  redis.call('SET', KEYS[1] .. 'leader-seen', string.format('%.0f', now))
+end
+
+-- To be called before note_leading.
+local function announce_leader(name, epoch)
+  local seen = tonumber(redis.call('MGET', KEYS[1] .. 'leader-seen')[1] or now) or now
+  redis.pcall(
+    'HINCRBY',
+    KEYS[1] .. 'counters',
+    'election-ms',
+    string.format('%.0f', math.max(0, now - seen))
+  )
+  add_leader_event(
+    epoch,
+    'leader-elected',
+    name,
+    'leads with epoch ' .. epoch .. describe_predecessor(name)
+  )
+  redis.call('SET', KEYS[1] .. 'last-leader', name)
+end

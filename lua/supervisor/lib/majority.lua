@@ -1,0 +1,19 @@
+--[[
+supervisor/lib/majority: notes that a process has reached both this shard and a majority of the voters.
+]]
+--- @include lib/clock
+--- @include lib/leader_event
+--- @include supervisor/lib/election_mode
+--- @include supervisor/lib/end_read_only
+local function note_majority(who, valid_ms)
+  redis.call('HSET', BINDING_KEY, 'majority', string.format('%.0f', now + valid_ms))
+  redis.call('HDEL', BINDING_KEY, 'forced')
+  if end_read_only('voters') then
+    add_leader_event(
+      '0',
+      'writable',
+      'fleet',
+      'tasks are accepted again: ' .. who .. ' reaches a majority of the voters'
+    )
+  end
+end

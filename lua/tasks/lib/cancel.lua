@@ -1,0 +1,30 @@
+--[[
+tasks/lib/cancel: cancels a task at once, or asks its worker to stop it; tasks/lib/retention cancels what it has spawned.
+]]
+local function request_cancel(task, reason)
+  local member = task.id .. '|' .. task.fence
+  redis.call('SADD', KEYS[1] .. 'cancels', task.id)
+  local worker = string.match(task.worker, '^[^/]+')
+  local key = KEYS[1] .. 'inbox:' .. worker
+  redis.call('RPUSH', key, cjson.encode({ ['do'] = 'cancel', member = member, reason = reason }))
+  redis.call('PEXPIRE', key, 60000)
+end
+
+-- task: read from its record. Returns what tasks/cancel_task returns; the caller writes counters and events.
+local function cancel_task(task, reason)
+  if task.state == STATE.RUNNING then
+    if not string.find(task.flags, FLAG.CANCEL_REQUESTED, 1, true) then
+      task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. 'x'
+      redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+      add_event(task.id, 'cancelling', task, reason)
+      if string.find(task.flags, FLAG.NEEDS_OTHERS, 1, true) then
+        get_retention().cancel_children(task)
+      end
+    end
+    request_cancel(task, reason)
+    return { 'requested', task.worker }
+  end
+  remove_from_backlog(task)
+  end_task(task, STATE.CANCELLED, reason_json('cancelled', reason), reason)
+  return { 'cancelled' }
+end

@@ -1,0 +1,41 @@
+--[[
+tasks/lib/lease: stores the leases and fences of a grant.
+
+A fence is max(last + 1, now in microseconds), so it grows even when a failover lost the last one. STRING
+claimant:<name> stores the last grant under the caller's nonce, so that a caller whose reply was lost asks again
+and gets the same tasks.
+]]
+local function next_fence()
+  -- must not fail, whatever the key holds: the tasks may have left their ready lists already
+  local last = redis.pcall('GET', KEYS[1] .. 'fence')
+  last = type(last) == 'string' and tonumber(last) or 0
+  return math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
+end
+
+-- members: "id|fence", with fences that count up from `first`.
+local function write_leases(members, first, claimant, nonce, lease_ms)
+  local key, expiry, leases = KEYS[1] .. 'lease', string.format('%d', now + lease_ms), {}
+  -- Redis keeps a small ZSET as a list that it searches for each member. A long member makes it a skip list for good.
+  local long_member = #members >= 8 and string.rep('-', 65)
+  if long_member then redis.call('ZADD', key, expiry, long_member) end
+  for i, member in ipairs(members) do
+    leases[2 * i - 1], leases[2 * i] = expiry, member
+  end
+  redis.call('ZADD', key, unpack(leases))
+  if long_member then redis.call('ZREM', key, long_member) end
+  redis.call('SET', KEYS[1] .. 'fence', string.format('%d', first + #members - 1))
+  redis.call(
+    'SET',
+    KEYS[1] .. 'claimant:' .. claimant,
+    nonce .. ' ' .. table.concat(members, ' '),
+    'PX',
+    string.format('%d', lease_ms * 2)
+  )
+end
+
+-- Returns the members that the claimant was given under this nonce before, separated by spaces; or nil.
+local function get_last_grant(claimant, nonce)
+  local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
+  return last and string.sub(last, 1, #nonce + 1) == nonce .. ' ' and string.sub(last, #nonce + 2)
+    or nil
+end

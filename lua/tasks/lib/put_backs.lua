@@ -1,0 +1,21 @@
+--[[
+tasks/lib/put_backs: counts how often in a row a task was claimed and put back without using an attempt.
+
+No limit ends such a loop, because each round may be right: a deploy, a snooze, an outage of the blob store. But
+`coordq why` has to show it. HASH put-backs:<id> has the fields count and reason, and exists while the task has the flag q.
+The count is reset when a run uses an attempt or is suspended, and when the task ends.
+]]
+-- Call it before the record is written. reason: completes "It was put back, because ...".
+local function count_put_back(task, reason)
+  local key = KEYS[1] .. 'put-backs:' .. task.id
+  -- pcall, because a damaged key must not stop the script half-way
+  redis.pcall('HINCRBY', key, 'count', 1)
+  redis.pcall('HSET', key, 'reason', reason)
+  add_flag(task, FLAG.WAS_PUT_BACK)
+end
+
+local function forget_put_backs(task)
+  if task.flags ~= FLAG.NONE and remove_flag(task, FLAG.WAS_PUT_BACK) then
+    redis.call('DEL', KEYS[1] .. 'put-backs:' .. task.id)
+  end
+end

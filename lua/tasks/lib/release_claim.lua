@@ -1,0 +1,55 @@
+--[[
+tasks/lib/release_claim: ends a claim without an outcome and puts the task back at the head of its ready list.
+
+No attempt is spent, because the handler did not fail. If the worker crashed, that is counted, and after
+CRASHES_MAX crashes (or option K) the task becomes a dead letter ("poison"): a task that kills workers must not kill them all.
+When a whole worker dies, nobody can tell which of its tasks was the cause. So a worker runs its suspects, the tasks that
+were in two crashes, one at a time. A suspect has the flag l from its claim until tasks/start_suspect says that its turn
+has come, and a crash in that time is not counted.
+After a crash or an expired lease it keeps its limit slots for a minute, and what it paid, so that no limit delays
+its recovery. The record's fence becomes 0, so a finish with the old fence is stale and not a duplicate.
+]]
+local CRASHES_MAX = 3
+local REASON_BY_EVENT = {
+  released = 'its worker process has ended',
+  crashed = 'its worker process has died',
+  ['lease-expired'] = 'its lease has expired',
+}
+
+-- task: read from its record, in state r, already removed from lease. what: the event's name.
+local function release_claim(task, what, crashed)
+  work_left = work_left
+    - (string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']') and 3 or 1.5)
+    - #task.text / 16384
+  change_counter(task.queue, 'running', -1)
+  task.attempt = math.max(0, task.attempt - 1)
+  local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
+  if crashed and not was_waiting then task.crashes = task.crashes + 1 end
+  local fence, worker = task.fence, task.worker
+  if string.find(task.flags, FLAG.PAID_LIMITS, 1, true) then get_limits().keep_paid(task) end
+  if
+    what == 'released'
+    and string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']')
+  then
+    get_limits().release(task, true)
+  end
+  task.fence = '0'
+  if end_if_cancelled(task, 'cancelled while it ran on ' .. worker) then return end
+  if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
+    end_task(
+      task,
+      STATE.FAILED,
+      reason_json('poison', 'its worker died ' .. task.crashes .. ' times running it'),
+      'poison'
+    )
+  else
+    count_put_back(task, REASON_BY_EVENT[what])
+    task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    make_ready(task, true)
+    if string.find(task.flags, FLAG.HOLDS_SLOTS, 1, true) then
+      get_limits().keep_for_a_minute(task)
+    end
+    add_event(task.id, what, task, fence .. ' ' .. worker)
+  end
+end

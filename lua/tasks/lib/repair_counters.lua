@@ -1,0 +1,26 @@
+--[[
+tasks/lib/repair_counters: sets a queue's counters to what was counted.
+]]
+--- @include tasks/lib/repair
+-- actual: what was counted, by counter; those that could not be counted are missing.
+-- Waiting and suspended tasks have no index by queue, so their counters are corrected when the shard has none.
+local function repair_counters(queue, actual)
+  local fields = { 'ready', 'scheduled', 'running', 'bytes', 'waiting', 'suspended' }
+  local stored = redis.call('HMGET', KEYS[1] .. 'queue:' .. queue, unpack(fields))
+  if
+    redis.call('EXISTS', KEYS[1] .. 'waiting', KEYS[1] .. 'flows:open', KEYS[1] .. 'flows:staged')
+    == 0
+  then
+    actual.waiting, actual.suspended = 0, 0
+  end
+  for i, field in ipairs(fields) do
+    stored[i] = stored[i] or '0'
+    local actual_count = actual[field]
+    if actual_count and tonumber(stored[i]) ~= actual_count then
+      local what = string.format('%s was stored as %s, but is %.0f', field, stored[i], actual_count)
+      report_problem(queue, { queue = queue, name = '-' }, what, 'corrected', function()
+        redis.call('HSET', KEYS[1] .. 'queue:' .. queue, field, string.format('%.0f', actual_count))
+      end)
+    end
+  end
+end

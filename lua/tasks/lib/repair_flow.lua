@@ -1,0 +1,76 @@
+--[[
+tasks/lib/repair_flow: repairs the counters of a flow, and the indexes that list it.
+]]
+--- @include flows/lib/unfinished_flow_tasks
+local FLOW_COUNTED_MAX = 250
+
+-- lost: how many of its records are gone or cannot be read. Those that the flow still waited for have failed.
+local function repair_unfinished_count(flow, open, lost)
+  local left, name = unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'left', 'name'))
+  if open == tonumber(left or '') then return end
+  local what = string.format('left was stored as %s, but is %.0f', left or 'nothing', open)
+  report_problem(flow, { queue = '-', name = name or '-' }, what, 'corrected', function()
+    redis.call('HSET', KEYS[1] .. 'flow:' .. flow, 'left', open)
+    local failed = math.min(lost, (tonumber(left or '') or 0) - open)
+    if failed > 0 then
+      redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'failed', failed)
+      redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'unhandled', failed)
+    end
+    get_flows().end_flow(flow)
+  end)
+end
+
+-- subject: "<id> <token> <open> <lost>", as counted by flows/count_unfinished_page.
+local function repair_counted_flow(subject)
+  local flow, token, open, lost = string.match(subject, '^(%w+) ([^ ]+) (%d+) (%d+)$')
+  if flow and flow_token(flow) == token then
+    repair_unfinished_count(flow, tonumber(open), tonumber(lost))
+  end
+end
+
+local function repair_flow_index(flow, about, index, score, what)
+  if zset_has(index, flow) then return end
+  report_problem(flow, about, what, 'listed', function()
+    redis.call('ZADD', KEYS[1] .. index, string.format('%.0f', score), flow)
+  end)
+end
+
+local function repair_flow(flow)
+  local key = KEYS[1] .. 'flow:' .. flow
+  local facts = redis.pcall('HMGET', key, 'state', 'name', 'ttl_s', 'created')
+  local state, about = facts[1], { queue = '-', name = facts[2] or '-' }
+  if not state or state == 'swept' then return end
+  if state == 'staged' then
+    return repair_flow_index(
+      flow,
+      about,
+      'flows:ended',
+      now + 3600000,
+      'tasks staged for a flow had no expiry'
+    )
+  end
+  repair_flow_index(
+    flow,
+    about,
+    'flows',
+    tonumber(facts[4] or now) or now,
+    'a flow that was not listed'
+  )
+  if state == 'building' or state == 'running' or state == 'retrying' then
+    repair_flow_index(flow, about, 'flows:open', now, 'an unfinished flow was not listed as open')
+  else
+    local delete_at_ms = now + 1000 * (tonumber(facts[3] or 0) or 0)
+    repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a finished flow had no expiry')
+  end
+  if redis.call('HEXISTS', key, 'at') == 1 and not zset_has('due', 'r' .. flow) then
+    report_problem(flow, about, 'its retry would not have gone on', 'resumed', function()
+      redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_RETRY .. flow)
+    end)
+  end
+  -- a retry is under way, or the flow is so large that it is counted in pages
+  if flow_token(flow) == '' then return end
+  local size = redis.call('LLEN', key .. ':ids')
+  if size <= FLOW_COUNTED_MAX then
+    repair_unfinished_count(flow, count_unfinished(flow, 0, size - 1))
+  end
+end

@@ -1,0 +1,134 @@
+--[[
+tasks/lib/repair_task: makes everything that is stored about a task agree with its record.
+]]
+local function repair_unreadable(id)
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 or zset_has('dead', id) then return end
+  report_problem(
+    id,
+    nil,
+    'its record was not written by coordq',
+    'set aside as a dead letter',
+    function()
+      redis.call('ZADD', KEYS[1] .. 'dead', now, id)
+    end
+  )
+end
+
+local function repair_running(task)
+  if not zset_has('lease', task.id .. '|' .. task.fence) then
+    report_problem(task.id, task, 'it ran without a lease', 'given back', function()
+      release_claim(task, 'released', false)
+    end)
+  elseif
+    string.find(task.flags, '[' .. FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED .. ']')
+    and redis.call('SISMEMBER', KEYS[1] .. 'cancels', task.id) == 0
+  then
+    report_problem(task.id, task, 'its cancel request was missing', 'requested again', function()
+      redis.call('SADD', KEYS[1] .. 'cancels', task.id)
+    end)
+  end
+end
+
+local function repair_scheduled(task)
+  if zset_has('due', task.id) then return end
+  report_problem(task.id, task, 'it was scheduled without a due time', 'due now', function()
+    redis.call('ZADD', KEYS[1] .. 'due', now, task.id)
+    wake_workers(task.queue, ready_list_of(task), 1)
+  end)
+end
+
+local function repair_failed(task)
+  if zset_has('dead', task.id) or string.find(task.flags, FLAG.PURGED, 1, true) then return end
+  report_problem(task.id, task, 'a dead letter that was not listed', 'listed', function()
+    redis.call('ZADD', KEYS[1] .. 'dead', task.since, task.id)
+  end)
+end
+
+-- A task must not run without its arguments if they were stored separately and are gone. Returns true when so.
+local function repair_arguments(task)
+  if string.sub(task.text, task.args_start, args_end(task)) ~= '@' then return false end
+  if redis.call('EXISTS', KEYS[1] .. 'p:' .. task.id) == 1 then return false end
+  report_problem(
+    task.id,
+    task,
+    'its arguments were gone',
+    'it is a dead letter, "arguments-lost"',
+    function()
+      remove_from_backlog(task)
+      fail_task(task, 'arguments-lost', 'its arguments were gone from Redis')
+    end
+  )
+  return true
+end
+
+local function repair_total_timeout(task)
+  local total_ms = option(task, OPTION.TOTAL_TIMEOUT)
+  if not total_ms or string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true) then return end
+  if zset_has('due', 'y' .. task.id) then return end
+  report_problem(
+    task.id,
+    task,
+    'the end of its total timeout was not set',
+    'timeout restarted',
+    function()
+      redis.call(
+        'ZADD',
+        KEYS[1] .. 'due',
+        string.format('%.0f', now + total_ms),
+        DUE.TOTAL_TIMEOUT .. task.id
+      )
+    end
+  )
+end
+
+local function repair_route(task)
+  local route = route_of(ready_list_of(task))
+  if not string.find(route, '@', 1, true) then return end
+  if redis.call('SISMEMBER', KEYS[1] .. 'routes', task.queue .. ' ' .. route) == 1 then return end
+  report_problem(task.id, task, 'its requirements were not indexed', 'indexed', function()
+    redis.call('SADD', KEYS[1] .. 'routes', task.queue .. ' ' .. route)
+    add_markers(task.queue, '*', 8)
+  end)
+end
+
+local function repair_fence(task)
+  local last = redis.call('GET', KEYS[1] .. 'fence')
+  if tonumber(task.fence) <= (tonumber(last or '0') or 0) then return end
+  report_problem(task.id, task, 'the last fence was lower than its own', 'raised', function()
+    redis.call('SET', KEYS[1] .. 'fence', task.fence)
+  end)
+end
+
+local function repair_task(id)
+  local task = load_record(id)
+  if not task then return repair_unreadable(id) end
+  repair_fence(task)
+  local state = task.state
+  if state == 'f' then return repair_failed(task) end
+  if not string.find('wdqrp', state, 1, true) then return end
+  repair_total_timeout(task)
+  if state == 'w' then return repair_waiting(task) end
+  if state == 'p' then return repair_suspended(task) end
+  repair_slot_holder(task)
+  if state == 'r' then return repair_running(task) end
+  if repair_arguments(task) then return end
+  repair_route(task)
+  if state == 'd' then repair_scheduled(task) end
+end
+
+-- For a ready task that was seen neither in its list nor waiting for a limit. Slow when the list is long.
+local function repair_missing_entry(id)
+  local task = load_record(id)
+  if not task or task.state ~= STATE.READY then return end
+  if get_limits().any_set() and get_limits().find_waiting(task) then return end
+  local list = ready_list_of(task)
+  local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
+  local entry = task.since ~= '0' and id .. encode_ms(tonumber(task.since)) or id
+  if zset_has('limit-waiting:~asking', entry) or zset_has('limit-waiting:~asking', id) then
+    return
+  end
+  if redis.call('LPOS', key, entry) or entry ~= id and redis.call('LPOS', key, id) then return end
+  report_problem(id, task, 'it was ready, but in no ready list', 'requeued', function()
+    push_ready(task.queue, list, { entry })
+  end)
+end

@@ -1,0 +1,262 @@
+--[[
+tasks/lib/repair_waits: repairs tasks that wait for something that cannot come any more.
+]]
+local function fail_task(task, reason, message)
+  end_task(task, STATE.FAILED, reason_json(reason, message), reason)
+end
+
+local function resume_task(task, what)
+  report_problem(task.id, task, what, 'resumed', function()
+    get_waits().resume(task, nil, nil)
+  end)
+end
+
+local function has_edge(id, edge)
+  return redis.call('LPOS', KEYS[1] .. 'children:' .. id, edge) ~= false
+end
+
+-- Whether the end of a task, or the start of a flow, is still to be propagated. A failed task with an alternative
+-- leaves that to the alternative.
+local function will_propagate(id)
+  if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return true end
+  local task = load_record(id)
+  if not task then
+    local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
+    return state == 'building' or state == 'staged'
+  end
+  if
+    not string.find('sfc', task.state, 1, true)
+    or string.find(task.flags, FLAG.RETRY_PROPAGATES, 1, true)
+  then
+    return true
+  end
+  local other = task.state == STATE.FAILED and option(task, OPTION.FALLBACK)
+  other = other and load_record(other)
+  return other and not string.find('sfc', other.state, 1, true) or false
+end
+
+-- Each of the tasks that it waits for must have the edge to it, and their number must be the counted one.
+local function repair_wait_for_tasks(task, wait)
+  local pages = redis.call('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched', 'unwatch')
+  if pages[2] or pages[1] and zset_has('due', 'w' .. task.id) then return end
+  if pages[1] then
+    return resume_task(task, 'only some of the tasks that it waited for would have woken it')
+  end
+  local open, propagating = 0, 0
+  for at = #wait.ids, 1, -1 do -- the last ones are most likely open
+    if open > 100 then return end -- a later audit gets further, when these have ended
+    local id, other = wait.ids[at], load_record(wait.ids[at])
+    if other and not string.find('sfc', other.state, 1, true) then
+      open = open + 1
+      if
+        not has_edge(id, task.id .. 'aw')
+        or not string.find(other.flags, FLAG.HAS_CHILDREN, 1, true)
+      then
+        report_problem(
+          task.id,
+          task,
+          'the end of task ' .. id .. ' would not have woken it',
+          'registered',
+          function()
+            get_waits().add_child(other, task.id .. 'aw')
+          end
+        )
+      end
+    elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
+      open = open + 1
+    elseif
+      other and string.find(other.flags, FLAG.RETRY_PROPAGATES, 1, true)
+      or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1
+    then
+      propagating = propagating + 1
+    end
+  end
+  if open + propagating == 0 then
+    return resume_task(task, 'the tasks that it waited for had ended')
+  end
+  local stored = tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'open') or '')
+    or 0
+  if stored >= open and stored <= open + propagating then return end
+  report_problem(
+    task.id,
+    task,
+    'it waited for ' .. stored .. ' tasks instead of ' .. open,
+    'recounted',
+    function()
+      redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, 'open', open)
+    end
+  )
+end
+
+local function repair_suspended(task)
+  local wait = get_waits().get(task)
+  if not wait then return resume_task(task, 'it was suspended without a wait record') end
+  if not option(task, OPTION.FLOW) and not zset_has('waiting', task.id) then
+    report_problem(task.id, task, 'a task that waits was not listed', 'listed', function()
+      redis.call('ZADD', KEYS[1] .. 'waiting', task.since, task.id)
+    end)
+  end
+  local limit_ms = wait.is_step and option(task, OPTION.RUN_TIMEOUT)
+  local over = limit_ms and string.format('%.0f', task.since + limit_ms)
+    or not wait.is_step and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'until')
+  if over and not zset_has('due', 'z' .. task.id) then
+    report_problem(task.id, task, 'the end of its wait was not set', 'set', function()
+      redis.call('ZADD', KEYS[1] .. 'due', over, DUE.WAIT_TIMEOUT .. task.id)
+    end)
+  elseif wait.kind == 'time' and not over then
+    resume_task(task, 'it slept without a wake-up time')
+  end
+  if wait.kind == 'signal' and not zset_has('signal-waiters:' .. wait.name, task.id) then
+    report_problem(
+      task.id,
+      task,
+      'the signal that it waited for would not have woken it',
+      'registered',
+      function()
+        redis.call(
+          'ZADD',
+          KEYS[1] .. 'signal-waiters:' .. wait.name,
+          string.format('%.0f', now_us),
+          task.id
+        )
+      end
+    )
+  elseif wait.kind == 'tasks' then
+    repair_wait_for_tasks(task, wait)
+  end
+end
+
+local function fail_orphan(task, what)
+  report_problem(task.id, task, what, 'it is a dead letter, "orphan"', function()
+    remove_from_backlog(task)
+    redis.call('ZREM', KEYS[1] .. 'due', task.id)
+    fail_task(task, 'orphan', what)
+  end)
+end
+
+-- Checks its record and indexes only; repair_orphan checks whether its parents continue.
+local function repair_waiting(task)
+  local flow = option(task, OPTION.FLOW)
+  if flow and redis.call('EXISTS', KEYS[1] .. 'flow:' .. flow) == 0 then
+    fail_orphan(task, 'the flow that it belonged to was gone')
+  elseif not flow and not zset_has('waiting', task.id) then
+    fail_orphan(task, 'it waited for a missing task')
+  elseif
+    string.find(task.flags, FLAG.HAS_PENDING_PARENTS, 1, true)
+    and redis.call('EXISTS', KEYS[1] .. 'pending-parents:' .. task.id) == 0
+  then
+    fail_orphan(task, 'its dependency counters were missing')
+  end
+end
+
+-- Whether steps are staged for a flow, or may have been when the audit read the edges: those into them were not in place.
+local function has_staged_steps(flow)
+  local AUDIT_MS, STAGED_MAX = 3600000, 100
+  if
+    now - (tonumber(redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'merged') or 0) or 0) < AUDIT_MS
+  then
+    return true
+  end
+  local all_staged = redis.pcall('SRANDMEMBER', KEYS[1] .. 'flows:staged', STAGED_MAX)
+  for _, staged in ipairs(all_staged) do
+    if redis.pcall('HGET', KEYS[1] .. 'flow:' .. staged, 'into') == flow then return true end
+  end
+  return #all_staged == STAGED_MAX
+end
+
+-- subject: "<id> <edges into it> <parent>,...", as a search through all edges has found them.
+local function repair_orphan(subject)
+  local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
+  local task = id and load_record(id)
+  if
+    not task
+    or task.state ~= STATE.WAITING
+    or redis.call('EXISTS', KEYS[1] .. 'remote-waits:' .. id) == 1
+  then
+    return
+  end
+  if (option(task, OPTION.CALLBACK) or 'x') ~= 'x' then return end -- a callback waits for its flow
+  local facts =
+    redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, OPTION.FLOW) or ''), 'state', 'firing')
+  -- a retry propagates the ends of succeeded tasks again, page by page
+  if
+    facts[1] == 'retrying'
+    or facts[2]
+    or option(task, OPTION.FLOW) and has_staged_steps(option(task, OPTION.FLOW))
+  then
+    return
+  end
+  if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end
+  for parent in string.gmatch(parents, '[^,]+') do
+    if will_propagate(parent) then return end
+  end
+  fail_orphan(task, 'it was waiting, but had no unfinished parent')
+end
+
+-- For an entry of ZSET waiting.
+local function repair_waiting_entry(id)
+  local task = load_record(id)
+  if
+    task and (task.state == STATE.WAITING or task.state == STATE.SUSPENDED)
+    or not zset_has('waiting', id)
+  then
+    return
+  end
+  report_problem(id, task, 'listed as waiting, and does not wait', 'removed', function()
+    redis.call('ZREM', KEYS[1] .. 'waiting', id)
+  end)
+end
+
+-- Edges that are still to be fired need a due member.
+local function repair_edge_progress(id)
+  if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 0 or zset_has('due', 'e' .. id) then
+    return
+  end
+  report_problem(
+    id,
+    load_record(id),
+    'only some of its dependents were notified of its end',
+    'resumed',
+    function()
+      redis.call('ZADD', KEYS[1] .. 'due', now, DUE.NEXT_EDGES .. id)
+    end
+  )
+end
+
+-- Returns a function that deletes what belongs to a task that does not exist.
+local function repair_leftover(kind, what)
+  return function(id)
+    local owned = redis.call('EXISTS', KEYS[1] .. 't:' .. id, KEYS[1] .. 'flow:' .. id) > 0
+    if kind == 'spawned:' and is_on_other_shard(id) then return end
+    if owned or redis.call('EXISTS', KEYS[1] .. kind .. id) == 0 then return end
+    report_problem(id, nil, what, 'deleted', function()
+      redis.call('UNLINK', KEYS[1] .. kind .. id)
+    end)
+  end
+end
+
+local function repair_needs(id)
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', 's' .. id) then return end
+  if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 or is_on_other_shard(id) then return end
+  report_problem(id, nil, 'tasks were kept for a missing task', 'released', function()
+    get_retention().review(id)
+  end)
+end
+
+-- subject: "<id> <signal>".
+local function repair_signal_waiter(subject)
+  local id, name = string.match(subject, '^([^ ]+) (.*)$')
+  local task = load_record(id)
+  local wait = task and task.state == STATE.SUSPENDED and get_waits().get(task)
+  if wait and wait.kind == 'signal' and wait.name == name then return end
+  if not zset_has('signal-waiters:' .. name, id) then return end
+  report_problem(
+    id,
+    task,
+    'it listened for a signal that it did not wait for',
+    'removed',
+    function()
+      redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. name, id)
+    end
+  )
+end

@@ -1,0 +1,352 @@
+--[[
+tasks/lib/retention: decides whether the record of a task may go, deletes it, and cancels descendants.
+
+Nothing else deletes a record or lets it expire, except tasks/lib/plain_finish, whose tasks nothing needs;
+`needed_by` decides. A task needs the tasks that it has spawned or
+waited for as long as it can run again, because each run asks for them again.
+
+  LIST needs:<id>      the tasks that it needs
+  ZSET needed-by:<id>  the tasks that need it; score 0 for the one that spawned it, 2 for those that only count against
+                       its budget, 1 for others
+  HASH spawned:<id>    see tasks/lib/spawn; while its children are being cancelled, cancel_at and cancel_until are
+                       positions in needs:<id>
+
+Flags of a record: r needed-by:<id> exists; d it has spawned, waited or published; p it was purged, and is deleted as
+soon as it is not needed; c it was cancelled with the task that spawned it; e it was purged or has expired, and has
+released what it needed: others may still read its outcome, but it cannot be requeued.
+
+`review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
+unsaved records any more: as far as lib/follow_up_budget allows, and the due member s<id> continues.
+
+A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox keep them in step.
+]]
+--- @include shards/lib/outbox
+--- @include lib/follow_up_budget
+local retention_module = nil
+
+-- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.
+local function result_ttl_ms(task, text)
+  local least_s = task.mailbox ~= '-' and string.find(text, '\n@%d') and 60 or 5
+  local has_steps = task.flags ~= FLAG.NONE and string.find(task.flags, FLAG.HAS_STEPS, 1, true)
+  return 1000
+    * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or has_steps and 86400 or 600))
+end
+
+-- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
+local function on_task_keys(id, command, ...)
+  for _, kind in ipairs({ 'p:', 'o:', 'budget:', 'checkpoint:', 'steps:', 'output:', 'spawned:' }) do
+    redis.call(command, KEYS[1] .. kind .. id, ...)
+  end
+end
+
+-- Keeps an id that the caller has chosen for a day after its record, which goes in `ttl_ms`. See tasks/lib/given_id.
+local function remember_given_id(task, ttl_ms)
+  local KNOWN_ID_MS, digest = 86400000, option(task, OPTION.CONTENT_DIGEST)
+  if digest then
+    redis.call(
+      'SET',
+      KEYS[1] .. 'known-id:' .. task.id,
+      digest,
+      'PX',
+      string.format('%.0f', ttl_ms + KNOWN_ID_MS)
+    )
+  end
+end
+
+-- Stores the record of a succeeded or cancelled task that nothing needs.
+local function write_expiring_record(task, text, ttl_ms)
+  if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
+  if task.options ~= '' then remember_given_id(task, ttl_ms) end
+  if
+    string.find(text, '\n@', 1, true)
+    or task.flags ~= FLAG.NONE
+      and string.find(
+        task.flags,
+        '['
+          .. FLAG.HAS_CHECKPOINT
+          .. FLAG.HAS_STEPS
+          .. FLAG.NEEDS_OTHERS
+          .. FLAG.HAS_BUDGET
+          .. FLAG.HAS_OUTPUT
+          .. ']'
+      )
+  then
+    on_task_keys(task.id, 'PEXPIRE', ttl_ms)
+  end
+end
+
+local function get_retention()
+  if retention_module then return retention_module end
+  local retention, to_review = { pending = false }, {}
+  retention_module = retention
+
+  local function key(kind, id)
+    return KEYS[1] .. kind .. id
+  end
+  local function has_flag(task, letter)
+    return string.find(task.flags, letter, 1, true) ~= nil
+  end
+  local function has_ended(task)
+    return string.find('sfc', task.state, 1, true) ~= nil
+  end
+  local function expires_at(task)
+    return tonumber(task.since) + result_ttl_ms(task, task.text)
+  end
+  local function is_cancelling(id)
+    return redis.pcall('HEXISTS', key('spawned:', id), 'cancel_until') == 1
+  end
+
+  local function write_flag(task, letter)
+    if has_flag(task, letter) then return end
+    add_flag(task, letter)
+    redis.call('SET', key('t:', task.id), format_record(task), 'KEEPTTL')
+  end
+
+  local function persist(id)
+    redis.call('PERSIST', key('t:', id))
+    on_task_keys(id, 'PERSIST')
+  end
+
+  -- Returns the state of the task's flow; nil when there is none, or it is being deleted.
+  local function flow_state(task)
+    local flow = not task.left_flow and option(task, OPTION.FLOW)
+    local state = flow and redis.pcall('HGET', key('flow:', flow), 'state')
+    return type(state) == 'string' and state ~= 'swept' and state or nil
+  end
+
+  -- Returns nil when the record may go. Otherwise what needs it, in words, and whether that is unfinished; if not, it
+  -- has ended and can be retried.
+  local function needed_by(task)
+    local id, state = task.id, flow_state(task)
+    if state == 'running' or state == 'retrying' then
+      return 'flow ' .. option(task, OPTION.FLOW), true
+    end
+    if string.find('dqrp', task.state, 1, true) or is_cancelling(id) then
+      return 'task ' .. id, true
+    end
+    if redis.pcall('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
+      return 'the dependents of ' .. id, true
+    end
+    local holders = has_flag(task, FLAG.NEEDED_BY_OTHERS)
+        and redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES')
+      or {}
+    for at = 1, #holders, 2 do
+      -- its budget keeps only the record; or it and a descendant on another shard would keep each other from a purge
+      if tonumber(holders[at + 1]) == 2 then break end
+      local holder, other = holders[at], load_record(holders[at])
+      if other and not has_ended(other) or not other and is_on_other_shard(holder) then
+        return 'task ' .. holder, true
+      end
+    end
+    return holders[1] and 'task ' .. holders[1] or state and 'flow ' .. option(task, OPTION.FLOW),
+      false
+  end
+
+  function retention.review(id)
+    to_review[#to_review + 1], retention.pending = id, true
+  end
+
+  -- task: its record, if that can be read. Only the steps of a flow that never started are deleted while they wait.
+  local function delete_record(id, task)
+    if task and task.state == STATE.WAITING then change_counter(task.queue, 'waiting', -1) end
+    redis.call('ZREM', KEYS[1] .. 'dead', id)
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. id, DUE.RETENTION .. id)
+    redis.call(
+      'UNLINK',
+      key('t:', id),
+      key('p:', id),
+      key('log:', id),
+      key('progress:', id),
+      key('checkpoint:', id),
+      key('budget:', id),
+      key('output:', id),
+      key('o:', id),
+      key('put-backs:', id),
+      key('children:', id),
+      key('pending-parents:', id),
+      key('spawned:', id),
+      key('needed-by:', id),
+      key('steps:', id)
+    )
+    if task then remember_given_id(task, 0) end
+  end
+
+  -- Deletes a task now, or as soon as it is not needed; in both cases it is no longer listed as a dead letter.
+  -- how.keep_listed: unless something unfinished needs it; then that is returned.
+  -- how.left_flow: the flow that its spec names does not count, as for a task that was staged and never added.
+  function retention.delete(id, how)
+    local task, holder, unfinished = load_record(id), nil, false
+    if task then
+      task.left_flow = how and how.left_flow
+      holder, unfinished = needed_by(task)
+    end
+    if redis.call('EXISTS', key('needs:', id)) == 1 then retention.review(id) end
+    if not holder then return delete_record(id, task) end
+    write_flag(task, 'p')
+    if how and how.keep_listed and unfinished then return holder end
+    redis.call('ZREM', KEYS[1] .. 'dead', id)
+  end
+
+  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is cancelled with it.
+  -- for_budget: the holder only counts against its budget.
+  function retention.need(holder, id, is_child, for_budget)
+    local score = is_child and 0 or for_budget and 2 or 1
+    write_flag(holder, 'd')
+    if id and is_on_other_shard(id) then
+      if redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 1 then
+        redis.call('RPUSH', key('needs:', holder.id), id)
+      end
+      return send_to_shard(id, 'keep', id, holder.id, tostring(score))
+    end
+    for _ = 1, 100 do
+      local task = id and id ~= holder.id and load_record(id)
+      if not task or redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 0 then
+        return
+      end
+      redis.call('RPUSH', key('needs:', holder.id), id)
+      write_flag(task, 'r')
+      if has_ended(task) then persist(id) end
+      id = option(task, OPTION.FALLBACK)
+    end
+  end
+
+  -- Begins to cancel what a task has spawned. A flow that is cancelled does that itself, for all its tasks.
+  function retention.cancel_children(task)
+    local flow, amount = option(task, OPTION.FLOW), redis.pcall('LLEN', key('needs:', task.id))
+    if
+      type(amount) ~= 'number'
+      or flow and redis.pcall('HEXISTS', key('flow:', flow), 'cancel') == 1
+    then
+      return
+    end
+    if amount > 0 then
+      redis.pcall('HSET', key('spawned:', task.id), 'cancel_at', 0, 'cancel_until', amount)
+    end
+    retention.review(task.id)
+  end
+
+  local function cancel_child(parent, id, cancel)
+    if tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id) or 1) ~= 0 then return end
+    if is_on_other_shard(id) then return send_to_shard(id, 'cancel-child', id, parent.id) end
+    local child = load_record(id)
+    if not child then return end
+    if not has_ended(child) then
+      add_flag(child, FLAG.CANCELLED_WITH_PARENT)
+      return cancel(
+        child,
+        'task ' .. parent.id .. ', which spawned it, or an ancestor was cancelled'
+      )
+    end
+    if has_flag(child, FLAG.PARENT_FAILED) then write_flag(child, 'c') end -- it waited for a child that an earlier page has cancelled
+    if has_flag(child, FLAG.NEEDS_OTHERS) then retention.cancel_children(child) end
+  end
+
+  retention.cancel_child = cancel_child
+
+  -- Cancels a page of children. Returns whether none is left. A parent that was retried since keeps the rest.
+  local function cancel_page(task, cancel)
+    local place = redis.pcall('HMGET', key('spawned:', task.id), 'cancel_at', 'cancel_until')
+    if not place[2] then return true end
+    local first, stop = tonumber(place[1] or 0) or 0, tonumber(place[2]) or 0
+    if has_ended(task) or has_flag(task, FLAG.CANCEL_REQUESTED) then
+      local last = math.min(stop, first + math.floor(work_left) + 1)
+      for _, id in ipairs(redis.pcall('LRANGE', key('needs:', task.id), first, last - 1)) do
+        cancel_child(task, id, cancel)
+        work_left = work_left - 1
+      end
+      redis.call('HSET', key('spawned:', task.id), 'cancel_at', last)
+      if last < stop then return false end
+    end
+    redis.call('HDEL', key('spawned:', task.id), 'cancel_at', 'cancel_until')
+    return true
+  end
+
+  -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
+  local function release_page(holder)
+    local size = math.max(1, math.floor(work_left / 2)) -- the other half is for their reviews
+    for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
+      redis.pcall('ZREM', key('needed-by:', id), holder)
+      if is_on_other_shard(id) then
+        send_to_shard(id, 'forget', holder)
+      else
+        retention.review(id)
+      end
+      work_left = work_left - 1
+    end
+    return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
+  end
+
+  -- Whether an ended task still needs others: it can be retried, or a cancel of its parent has to find them. Being needed
+  -- is not enough, or two tasks that have waited for each other would stay for ever.
+  local function still_needs_others(task)
+    if redis.pcall('ZCOUNT', key('needed-by:', task.id), 0, 0) == 1 then return true end
+    if task.state == STATE.SUCCEEDED then return false end
+    if flow_state(task) then return true end
+    if redis.call('ZSCORE', KEYS[1] .. 'dead', task.id) and needed_by(task) then return true end -- a purge has kept it
+    if has_flag(task, FLAG.PURGED) or task.state == STATE.CANCELLED and expires_at(task) <= now then
+      return false
+    end
+    if task.state == STATE.CANCELLED then
+      redis.call(
+        'ZADD',
+        KEYS[1] .. 'due',
+        string.format('%.0f', expires_at(task)),
+        DUE.RETENTION .. task.id
+      )
+    end
+    return true
+  end
+
+  -- Returns whether all is done for this task.
+  local function review_task(id, cancel)
+    local task = load_record(id)
+    if not task then return release_page(id) end
+    if
+      has_flag(task, FLAG.NEEDED_BY_OTHERS) and redis.call('EXISTS', key('needed-by:', id)) == 0
+    then
+      remove_flag(task, FLAG.NEEDED_BY_OTHERS)
+      redis.call('SET', key('t:', id), format_record(task))
+    end
+    if has_flag(task, FLAG.NEEDS_OTHERS) and not cancel_page(task, cancel) then return false end
+    if not has_ended(task) then return true end
+    if has_flag(task, FLAG.NEEDS_OTHERS) then
+      redis.call('ZREM', KEYS[1] .. 'due', DUE.RETENTION .. id)
+      if still_needs_others(task) then return true end
+      if task.state ~= STATE.SUCCEEDED then write_flag(task, 'e') end
+      if not release_page(id) then return false end
+    end
+    if needed_by(task) then
+      persist(id)
+    elseif
+      has_flag(task, FLAG.PURGED) or task.state ~= STATE.FAILED and expires_at(task) <= now
+    then
+      delete_record(id, task)
+    elseif task.state ~= STATE.FAILED then
+      write_expiring_record(task, format_record(task), expires_at(task) - now)
+    end
+    return true
+  end
+
+  local function continue_later(id, wake)
+    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.RETENTION .. id)
+    persist(id)
+    local task = wake and load_record(id)
+    if task then add_markers(task.queue, '*', 1) end
+  end
+
+  -- Reviews the tasks that were noted. cancel: cancel_task of tasks/lib/cancel.
+  function retention.run(cancel)
+    local ids, wake = to_review, true
+    to_review, retention.pending = {}, false
+    for _, id in ipairs(ids) do
+      work_left = work_left - 1
+      if work_left < 0 or not review_task(id, cancel) then
+        continue_later(id, wake)
+        wake = false
+      end
+    end
+  end
+
+  return retention
+end

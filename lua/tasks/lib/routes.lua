@@ -1,0 +1,9 @@
+--[[
+tasks/lib/routes: lists the routes with requirements, "<name>@<requirement>", in SET routes.
+]]
+-- A new requirement: all workers of the queue check whether they can serve it.
+local function register_route(queue, route)
+  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
+  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
+  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
+end

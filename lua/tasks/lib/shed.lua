@@ -1,0 +1,131 @@
+--[[
+tasks/lib/shed: makes room in a full queue by shedding less urgent tasks, see tasks/enqueue_shedding.
+]]
+local shed_work_left = 20 -- the unit is the end of one task
+local shed_samples = {} -- by queue
+
+local function shed(task, message)
+  shed_work_left = shed_work_left - 1
+  end_task(
+    task,
+    STATE.FAILED,
+    reason_json('shed', message or 'pushed out of a full queue by more urgent work'),
+    'shed'
+  )
+end
+
+-- Of tenants the one with the most tasks loses some of them, among the first hundred.
+local function list_to_shed_from(queue, list)
+  if string.sub(list, -1) ~= '~' then return list end
+  local longest, most = nil, -1
+  for _, tenant in ipairs(redis.call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, 99)) do
+    local length = redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list .. tenant)
+    if length > most then
+      longest, most = list .. tenant, length
+    end
+    shed_work_left = shed_work_left - 0.03
+  end
+  return longest
+end
+
+-- Returns, for each priority, some ready lists and some ids of tasks that wait for a limit. The last ones go first.
+local function read_sample(queue)
+  local FIRST, LAST, WAITING_MAX, key = 50, 150, 100, KEYS[1] .. 'ready-index:' .. queue
+  local sample, size = {}, redis.call('ZCARD', key)
+  for priority = 0, 3 do
+    sample[tostring(priority)] = { lists = {}, waiting = {} }
+  end
+  for _, range in ipairs({ { 0, FIRST - 1 }, { math.max(FIRST, size - LAST), -1 } }) do
+    for _, list in ipairs(redis.call('ZRANGE', key, unpack(range))) do
+      local level = sample[string.sub(list, 1, 1)]
+      if level then table.insert(level.lists, list) end
+    end
+  end
+  local slots = get_limits().any_set()
+      and redis.pcall('SRANDMEMBER', KEYS[1] .. 'limits-with-waiting', WAITING_MAX)
+    or {}
+  for _, slot in ipairs(slots) do
+    for _, entry in
+      ipairs(
+        redis.pcall(
+          'ZRANGE',
+          KEYS[1] .. 'limit-waiting:' .. slot,
+          -math.floor(WAITING_MAX / #slots),
+          -1
+        )
+      )
+    do
+      local task = load_record(string.sub(entry, 1, 22))
+      local level = task
+        and task.state == STATE.READY
+        and task.queue == queue
+        and sample[string.sub(ready_list_of(task), 1, 1)]
+      if level then table.insert(level.waiting, task.id) end
+      shed_work_left = shed_work_left - 0.1
+    end
+  end
+  sample.is_partial = size > FIRST + LAST or #slots > 0
+  shed_work_left = shed_work_left - 0.5 - math.min(size, FIRST + LAST) / 100
+  return sample
+end
+
+-- Looks at the last entry of one priority of a sample. Returns the bytes of its task, if that was shed.
+local function shed_last(queue, level)
+  local id = table.remove(level.waiting)
+  local list = not id and list_to_shed_from(queue, level.lists[#level.lists])
+  local entry = id or list and redis.call('RPOP', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+  if list and not entry then remove_from_ready_index(queue, list) end
+  if not id and not update_ready_index(queue, level.lists[#level.lists]) then
+    table.remove(level.lists)
+  end
+  local task = entry and load_record(string.sub(entry, 1, 22))
+  shed_work_left = shed_work_left - 0.2
+  if not task or task.state ~= STATE.READY then return nil end
+  local size = task_bytes(task)
+  if id then
+    remove_from_backlog(task)
+  else
+    change_counter(queue, 'ready', -1)
+    change_counter(queue, 'bytes', -size)
+  end
+  shed(task)
+  return size
+end
+
+-- Returns the bytes that were freed; false when no task is less urgent; nil when that takes another call.
+local function shed_less_urgent(group)
+  if shed_work_left <= 0 then return nil end
+  local sample = shed_samples[group.queue] or read_sample(group.queue)
+  shed_samples[group.queue] = sample
+  for priority = 3, tonumber(string.sub(group.list, 1, 1)) + 1, -1 do
+    local level = sample[tostring(priority)]
+    while level.waiting[1] or level.lists[1] do
+      level.is_used = true
+      local size = shed_last(group.queue, level)
+      if size or shed_work_left <= 0 then return size end
+    end
+    if level.is_used and sample.is_partial then return nil end -- the next sample may have more of this priority
+  end
+  return false
+end
+
+-- Sheds less urgent tasks until this one fits and returns true; or sheds this one and returns false; or returns nil
+-- when the call has done enough. A queue that is above its bounds only has to stay as large as it is.
+local function shed_for_room(group, id, args, left, size)
+  if shed_work_left <= 0 then return nil end
+  local max_bytes = get_queue_settings(group.queue).max_bytes
+  local freed = max_bytes == 0 or size <= max_bytes
+  left.tasks, left.bytes = math.max(0, left.tasks), math.max(0, left.bytes)
+  while freed and (left.tasks < 1 or left.bytes < size) do
+    freed = shed_less_urgent(group)
+    if freed then
+      left.tasks, left.bytes = left.tasks + 1, left.bytes + freed
+    end
+  end
+  if freed ~= false then return freed and true end
+  local task = parse_record('q1\n' .. group.spec .. '\n' .. args)
+  task.id = id
+  if group.mailbox ~= '' then task.mailbox = group.mailbox end
+  shed(task, 'the queue was full of work at least as urgent')
+  return false
+end

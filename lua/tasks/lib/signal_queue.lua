@@ -1,0 +1,71 @@
+--[[
+tasks/lib/signal_queue: keeps signals for tasks that wait later, and gives each task each of them once, oldest first.
+
+ZSET signal:<name> has the numbers of the kept signals, as members and as scores; a number is the time of sending in
+microseconds. STRING signal-value:<name>:<number> has the value, and expires. A handler's position is in its
+checkpoint. Steps of a flow that wait for one signal after each other have theirs in flow:<id>, field
+"signal <name> <occurrence>"; the occurrence is option O of the step.
+]]
+local function signal_value_key(name, number)
+  return KEYS[1] .. 'signal-value:' .. name .. ':' .. number
+end
+
+-- Returns false, and keeps nothing, when too many of that name are kept already.
+local function keep_signal(name, value, keep_ms)
+  local KEPT_MAX, key = 1000, KEYS[1] .. 'signal:' .. name
+  local last = tonumber(redis.call('ZRANGE', key, -1, -1)[1] or 0) or 0
+  if redis.call('ZCARD', key) >= KEPT_MAX then
+    for _, number in ipairs(redis.call('ZRANGE', key, 0, KEPT_MAX - 1)) do
+      if redis.call('EXISTS', signal_value_key(name, number)) == 0 then
+        redis.call('ZREM', key, number)
+      end
+    end
+    if redis.call('ZCARD', key) >= KEPT_MAX then return false end
+  end
+  local number = string.format('%.0f', math.max(now_us, last + 1))
+  redis.call('SET', signal_value_key(name, number), value, 'PX', keep_ms)
+  redis.call('ZADD', key, number, number)
+  if redis.call('PTTL', key) < tonumber(keep_ms) then redis.call('PEXPIRE', key, keep_ms) end
+  return true
+end
+
+-- Returns value and number of the oldest kept signal after a position, or nil.
+local function next_signal(name, position)
+  local key = KEYS[1] .. 'signal:' .. name
+  local after = '(' .. (string.match(tostring(position), '^%d+$') or '0')
+  while true do
+    local number = redis.pcall('ZRANGEBYSCORE', key, after, '+inf', 'LIMIT', 0, 1)[1]
+    if not number then return nil end
+    local value = redis.call('MGET', signal_value_key(name, number))[1]
+    if value then return value, number end
+    redis.call('ZREM', key, number)
+  end
+end
+
+local function take_signal_for_step(task, name)
+  local SKIPPED_MAX = 100 -- steps in a row that have had no kept signal
+  local key, field =
+    KEYS[1] .. 'flow:' .. (option(task, OPTION.FLOW) or ''), 'signal ' .. name .. ' '
+  local occurrence, position = tonumber(option(task, OPTION.SIGNAL_OCCURRENCE) or 1), nil
+  for before = occurrence - 1, math.max(1, occurrence - SKIPPED_MAX), -1 do
+    position = position or redis.pcall('HGET', key, field .. before)
+  end
+  local value, number = next_signal(name, position)
+  if value and redis.call('EXISTS', key) == 1 then
+    redis.pcall('HSET', key, field .. occurrence, number)
+  end
+  return value
+end
+
+-- Returns the value of the next kept signal for a wait, as JSON, or nil. The caller writes the record.
+local function take_signal(task, wait)
+  if wait.is_step then return take_signal_for_step(task, wait.name) end
+  local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
+  local fine, positions = pcall(cjson.decode, stored or '{}')
+  if not fine or type(positions) ~= 'table' then positions = {} end
+  local value, number = next_signal(wait.name, positions[wait.name])
+  if not value then return nil end
+  positions[wait.name] = number
+  save_checkpoint(task, 'signals', cjson.encode(positions))
+  return value
+end

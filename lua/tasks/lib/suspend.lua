@@ -1,0 +1,346 @@
+--[[
+tasks/lib/suspend: lets a task wait for tasks, an approval, a signal or a time without holding a slot.
+
+A handler's wait is JSON in checkpoint:<id>, field wait: {"kind":"tasks|approval|signal|time","key":<text>,
+"ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of the task; by default
+it is the key. An approval also has "request":<text>, which a person's answer may name, and "proposal":<JSON as text>.
+The result goes to the field w:<id>, and the handler is run again from its start. A
+step of a flow that only waits has no handler: its option w says for what (a, or s:<signal>, percent-encoded), and
+the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
+
+  tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
+            For those of other shards see shards/lib/remote_waits. Many edges are added and removed in pages, which the
+            due member w<id> continues: see the fields watched and unwatch in tasks/lib/checkpoints
+  approval  tasks/resolve_approval; ZSET approvals lists the task, see tasks/list_approvals
+  signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or tasks/lib/signal_queue
+  time      due member z<id>, which is also the timeout of the other waits; the field until says when
+
+Nearly every script includes this and few calls need it, so it is made on first use.
+]]
+--- @include tasks/lib/checkpoints
+--- @include lib/follow_up_budget
+--- @include shards/lib/outbox
+
+local function make_waits()
+  --- @include flows/lib/cycle
+  --- @include tasks/lib/signal_queue
+  local WAITS_MAX = 1000
+  local NO_EDGE = string.rep('0', 22) .. 'ai'
+  local NOTHING_CAME = '{"value":null}'
+  local waits = {
+    NO_EDGE = NO_EDGE,
+    find_path = find_path,
+    keep_signal = keep_signal,
+    take_signal = take_signal,
+  }
+  --- @include shards/lib/remote_waits
+
+  -- Counts a wait that would close a cycle, and returns the error of its task.
+  function waits.cycle_error(path)
+    redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'deadlock tasks', 1)
+    local SHOWN_MAX = 20
+    local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
+    return {
+      type = 'Refused (dependency-cycle)',
+      reason = 'dependency-cycle',
+      path = path,
+      message = 'it would wait for ' .. way,
+    }
+  end
+
+  -- Returns a stored wait, or nil when it is invalid.
+  local function read_wait(text)
+    local fine, wait = pcall(cjson.decode, text)
+    work_left = work_left - math.floor(#text / 8192)
+    if not fine or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
+    if type(wait.id) ~= 'string' then wait.id = wait.key end
+    if wait.kind == 'approval' or wait.kind == 'time' then return wait end
+    if wait.kind == 'signal' then return type(wait.name) == 'string' and wait or nil end
+    if wait.kind ~= 'tasks' or type(wait.ids) ~= 'table' then return nil end
+    for _, id in ipairs(wait.ids) do
+      if type(id) ~= 'string' or #id ~= 22 then return nil end
+    end
+    return wait
+  end
+
+  -- Returns what a suspended task waits for, with `is_step` for a step without a handler; nil when unknown.
+  function waits.get(task)
+    local condition = option(task, OPTION.WAITS_FOR)
+    if condition == 'a' then return { kind = 'approval', key = '', is_step = true } end
+    if condition and string.sub(condition, 1, 2) == 's:' then
+      local name = string.gsub(string.sub(condition, 3), '%%(%x%x)', function(code)
+        return string.char(tonumber(code, 16))
+      end)
+      return { kind = 'signal', key = '', name = name, is_step = true }
+    end
+    return read_wait(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') or '')
+  end
+
+  -- The edge is overwritten and not taken out, because flows/lib/propagate_completion may be in the middle of the list.
+  function waits.remove_edge(parent, edge)
+    local at = redis.call('LPOS', KEYS[1] .. 'children:' .. parent, edge, 'RANK', -1)
+    if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent, at, NO_EDGE) end
+  end
+
+  -- Whether the present wait of a handler names another task.
+  function waits.is_waiting_for(id, other_id)
+    local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    -- Only the list of ids counts, since a key or the name of a signal may also be an id. Such a text cannot imitate
+    -- the list, because its quotes are escaped.
+    local list_start = wait and string.find(wait, '"ids":', 1, true)
+    if not list_start then return false end
+    local list_end = string.find(wait, ']', list_start, true) or 0
+    local position = string.find(wait, '"' .. other_id .. '"', list_start, true)
+    return position ~= nil and position < list_end
+  end
+
+  -- Returns for how many of `amount` tasks this call adds or removes an edge.
+  local function page_size(amount)
+    local size = math.min(amount, math.max(8, math.floor(2 * work_left)))
+    work_left = work_left - size / 2
+    return size
+  end
+
+  local function continue_later(task, kind)
+    redis.call('ZADD', KEYS[1] .. 'due', now, kind .. task.id)
+    add_markers(task.queue, '*', 1)
+  end
+
+  -- Ends a wait for tasks, if one is given, and removes a page of the edges that are left, or all. Returns whether that
+  -- were the last.
+  local function unwatch(task, wait, all)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
+    local watched, ids = unpack(redis.call('HMGET', key, 'watched', 'unwatch'))
+    if wait and wait.kind == 'tasks' and redis.call('HDEL', key, 'open', 'watched') > 0 then
+      ids = table.concat(wait.ids, '', 1, math.min(#wait.ids, tonumber(watched) or #wait.ids))
+    end
+    if not ids then return true end
+    local rest = all and 0 or #ids - 22 * page_size(math.ceil(#ids / 22))
+    for at = rest + 1, #ids, 22 do
+      local id = string.sub(ids, at, at + 21)
+      if not is_on_other_shard(id) then
+        waits.remove_edge(id, task.id .. 'aw')
+      elseif waits.take_remote(id, task.id) then
+        send_to_shard(id, 'unwatch', id, task.id)
+      end
+    end
+    if rest > 0 then
+      redis.call('HSET', key, 'unwatch', string.sub(ids, 1, rest))
+      return continue_later(task, 'w')
+    end
+    redis.call('HDEL', key, 'unwatch')
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.WAIT_EDGES .. task.id)
+    return true
+  end
+
+  -- Removes all that would resume the task. Only if it ends may some of its edges go later.
+  function waits.remove(task, goes_on)
+    local wait = waits.get(task)
+    if task.state == STATE.SUSPENDED then change_counter(task.queue, 'suspended', -1) end
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.WAIT_TIMEOUT .. task.id)
+    if not option(task, OPTION.FLOW) then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
+    if not wait or wait.kind == 'approval' then
+      redis.pcall('ZREM', KEYS[1] .. 'approvals', task.id)
+    end
+    if wait and wait.kind == 'signal' then
+      redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id)
+    end
+    if wait and wait.kind == 'tasks' then unwatch(task, wait, goes_on) end
+    if has_checkpoint(task) then
+      redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until')
+    end
+  end
+
+  -- Makes the task ready at the head of its list. outcome: the result of its wait.
+  function waits.resume(task, wait, outcome)
+    waits.remove(task, true)
+    if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
+    local answer = wait
+      and (wait.kind == 'approval' or wait.kind == 'signal')
+      and string.sub(outcome, 3, 7)
+    if
+      answer == 'error'
+      or answer and redis.call('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'answer') == 1
+    then
+      save_checkpoint(task, 'answer', answer)
+    end
+    task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    make_ready(task, true)
+    add_event(task.id, 'resumed', task, wait and wait.kind or '')
+  end
+
+  local function write_suspended(task, wait)
+    change_counter(task.queue, 'suspended', 1)
+    task.state, task.version, task.since, task.worker = 'p', task.version + 1, now, '-'
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    if not option(task, OPTION.FLOW) then redis.call('ZADD', KEYS[1] .. 'waiting', now, task.id) end
+    if wait.kind == 'approval' then redis.pcall('ZADD', KEYS[1] .. 'approvals', 0, task.id) end
+    local what = string.gsub(wait.kind == 'signal' and wait.name or wait.key, '%c', ' ')
+    add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))
+  end
+
+  local function unfinished_of(ids)
+    local tasks, seen = {}, {}
+    for at, text in ipairs(load_texts(ids)) do
+      local task = not seen[ids[at]] and text and parse_record(text)
+      if not text and not seen[ids[at]] and is_on_other_shard(ids[at]) then
+        task = { state = '?', is_remote = true }
+      end
+      seen[ids[at]] = true
+      if task and not string.find('sfc', task.state, 1, true) then
+        task.id = ids[at]
+        tasks[#tasks + 1] = task
+      end
+    end
+    return tasks
+  end
+
+  -- Adds an edge; flag m tells flows/lib/propagate_completion that there are children.
+  function waits.add_child(parent, edge)
+    redis.call('RPUSH', KEYS[1] .. 'children:' .. parent.id, edge)
+    if string.find(parent.flags, FLAG.HAS_CHILDREN, 1, true) then return end
+    add_flag(parent, FLAG.HAS_CHILDREN)
+    redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent))
+  end
+
+  -- Adds the edges for a page of the tasks after the first `watched`. Further pages count as one more open task.
+  -- Returns "came" when all have ended, "waits", or "dependency-cycle" and the path.
+  local function wait_for_tasks(task, wait, watched)
+    local key, last = KEYS[1] .. 'checkpoint:' .. task.id, watched + page_size(#wait.ids - watched)
+    local open, waiting, targets = unfinished_of({ unpack(wait.ids, watched + 1, last) }), false, {}
+    local earlier = watched > 0
+        and math.max(0, (tonumber(redis.call('HGET', key, 'open')) or 0) - 1)
+      or 0
+    local amount = earlier + #open + (last < #wait.ids and 1 or 0)
+    if amount == 0 then return 'came' end
+    for _, other in ipairs(open) do
+      targets[other.id] = true
+      waiting = waiting or string.find('wp', other.state, 1, true) or other.id == task.id
+    end
+    local path = waiting
+      and (
+        targets[task.id] and { task.id, task.id }
+        or find_path(task.id, targets, nil, waits.probe_sender(''))
+      )
+    if path then return 'dependency-cycle', path end
+    for _, other in ipairs(open) do
+      local edge = task.id .. 'aw'
+      if other.is_remote then
+        waits.add_remote(other.id, edge)
+      else
+        waits.add_child(other, edge)
+      end
+    end
+    save_checkpoint(task, 'open', amount)
+    if last < #wait.ids then
+      save_checkpoint(task, 'watched', last)
+    else
+      redis.call('HDEL', key, 'watched')
+    end
+    if last < #wait.ids then continue_later(task, 'w') end
+    return 'waits'
+  end
+
+  -- The due member w<id> was reached. Returns the path if the next edges would close a cycle.
+  function waits.next_page(task)
+    local watched = task.state == STATE.SUSPENDED
+      and tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'watched'))
+    local wait = watched and waits.get(task)
+    if task.state ~= STATE.SUSPENDED then unwatch(task) end -- the due member of a timeout continues by itself
+    if not wait or wait.kind ~= 'tasks' then return nil end
+    local verdict, path = wait_for_tasks(task, wait, math.max(0, math.min(watched, #wait.ids)))
+    if verdict == 'came' then waits.task_ended(task) end
+    return path
+  end
+
+  -- Returns the value of a signal that came earlier and was kept, as JSON; otherwise the task is registered.
+  local function find_or_await_signal(task, wait)
+    local value = take_signal(task, wait)
+    if value then return value end
+    redis.call(
+      'ZADD',
+      KEYS[1] .. 'signal-waiters:' .. wait.name,
+      string.format('%.0f', now_us),
+      task.id
+    )
+  end
+
+  -- Suspends a task whose claim has ended. timeout_ms: 0 for none; for kind time how long to wait.
+  -- Returns "ok", or why it cannot wait: "dependency-cycle" and the path, or "senseless-wait".
+  function waits.suspend(task, timeout_ms, body)
+    local wait, key = read_wait(body), KEYS[1] .. 'checkpoint:' .. task.id
+    local emitters = tonumber(redis.call('HGET', key, 'emitters') or '') or 0
+    if not wait or redis.call('HLEN', key) - emitters > WAITS_MAX then return 'senseless-wait' end
+    local outcome = nil
+    unwatch(task, nil, true) -- it may have been requeued just after it was cancelled
+    if wait.kind == 'tasks' then
+      local verdict, path = wait_for_tasks(task, wait, 0)
+      if path then return verdict, path end
+      outcome = verdict == 'came' and NOTHING_CAME
+    elseif wait.kind == 'signal' then
+      local value = find_or_await_signal(task, wait)
+      outcome = value and '{"value":' .. value .. '}'
+    elseif wait.kind == 'time' and timeout_ms == 0 then
+      outcome = NOTHING_CAME
+    end
+    if outcome then
+      waits.resume(task, wait, outcome)
+      return 'ok'
+    end
+    save_checkpoint(task, 'wait', body)
+    if timeout_ms > 0 then
+      local over = string.format('%.0f', now + timeout_ms)
+      redis.call('ZADD', KEYS[1] .. 'due', over, DUE.WAIT_TIMEOUT .. task.id)
+      save_checkpoint(task, 'until', over)
+    end
+    write_suspended(task, wait)
+    return 'ok'
+  end
+
+  -- Starts a step that only waits. Returns the result, as JSON, if that has come already.
+  function waits.begin_step(task)
+    local wait = waits.get(task)
+    local value = wait.kind == 'signal' and find_or_await_signal(task, wait)
+    if value then return value end
+    local timeout_ms = tonumber(option(task, OPTION.RUN_TIMEOUT) or 0)
+    if timeout_ms > 0 then
+      redis.call(
+        'ZADD',
+        KEYS[1] .. 'due',
+        string.format('%.0f', now + timeout_ms),
+        DUE.WAIT_TIMEOUT .. task.id
+      )
+    end
+    write_suspended(task, wait)
+    return nil
+  end
+
+  -- One of the tasks that it waits for has ended.
+  function waits.task_ended(task)
+    local key = KEYS[1] .. 'checkpoint:' .. task.id
+    if task.state ~= STATE.SUSPENDED or redis.call('HEXISTS', key, 'open') == 0 then return end
+    -- a damaged count resumes it: it looks at the tasks itself, and waits again for the rest
+    if (tonumber(redis.pcall('HINCRBY', key, 'open', -1)) or 0) > 0 then return end
+    redis.call('HDEL', key, 'open', 'watched')
+    waits.resume(task, waits.get(task), NOTHING_CAME)
+  end
+
+  function waits.time_out(task)
+    if task.state ~= STATE.SUSPENDED then return end
+    local wait = waits.get(task)
+    -- it stays suspended while it has edges, which would look like a cycle with its next wait
+    if wait and wait.kind == 'tasks' and not unwatch(task, wait) then
+      return continue_later(task, 'z')
+    end
+    waits.resume(task, wait, wait and wait.kind == 'time' and NOTHING_CAME or '{"error":"timeout"}')
+  end
+
+  return waits
+end
+
+local waits_module = nil
+local function get_waits()
+  waits_module = waits_module or make_waits()
+  return waits_module
+end

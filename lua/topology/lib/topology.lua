@@ -1,0 +1,38 @@
+--[[
+topology/lib/topology: writes a version of the topology; shard 0 only.
+
+HASH topology holds v, at (ms), who, why and text; LIST topology:past the last 32 versions, newest first, each
+"<v> <at> <who>", why and text on three lines.
+]]
+--- @include lib/leader_event
+local HISTORY_MAX = 32
+
+local function write_topology(epoch, version, at, text, who, why, summary)
+  local history_key = KEYS[1] .. 'topology:past'
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'topology',
+    'v',
+    version,
+    'at',
+    at,
+    'who',
+    who,
+    'why',
+    why,
+    'text',
+    text
+  )
+  redis.call(
+    'LPUSH',
+    history_key,
+    version .. ' ' .. at .. ' ' .. who .. '\n' .. why .. '\n' .. text
+  )
+  redis.call('LTRIM', history_key, 0, HISTORY_MAX - 1)
+  add_leader_event(
+    epoch,
+    'topology-changed',
+    'topology',
+    'version ' .. version .. ', ' .. summary .. ', by ' .. who .. (why ~= '' and ': ' .. why or '')
+  )
+end
