@@ -541,7 +541,8 @@ def missing_extra(need: str, extra: str) -> MissingExtra:
 def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str = "") -> CoordqError:
     """The TaskCancelled or TaskFailed for a task that has ended without a result."""
     task = f"Task {task_id} ({name})" if name else f"Task {task_id}"
-    message, reason = error.get("message", "no reason was recorded"), error.get("reason", "error")
+    message = error.get("message", "no reason was recorded")
+    reason = error.get("reason", "error")
     if state == "cancelled":
         return TaskCancelled(f"{task} was cancelled: {message}.", id=task_id)
     kind = str(reason).removesuffix(f": {message}")  # a rejection has its message in the reason

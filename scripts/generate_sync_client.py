@@ -104,7 +104,8 @@ def generate() -> dict[Path, str]:
                 f"{path.relative_to(ROOT)} has a sync twin, so it cannot define {names}: both "
                 "clients must use the same class. Move it to a module without a twin."
             )
-    modules, generated = sync_modules(sources), {}
+    modules = sync_modules(sources)
+    generated = {}
     with tempfile.TemporaryDirectory() as folder:
         drafts = {path: Path(folder, f"twin_{at}.py") for at, path in enumerate(sources)}
         for path, draft in drafts.items():

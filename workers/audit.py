@@ -281,7 +281,8 @@ def _code_lines(source: str, nodes: Iterable[ast.AST]) -> int:
 
     A line that starts with `#` is not a comment inside a multi-line string.
     """
-    docstrings, strings = set[int](), set[int]()
+    docstrings = set[int]()
+    strings = set[int]()
     for node in nodes:
         if isinstance(node, ast.Expr) and _is_string(node.value):
             docstrings.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))

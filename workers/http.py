@@ -293,7 +293,8 @@ async def open_client() -> AsyncIterator[HTTPClient | None]:
     except ImportError:  # the other agents in this folder do not need it
         yield None
         return
-    allowed, private = _listed("COORDQ_HTTP_HOSTS"), _listed("COORDQ_HTTP_PRIVATE")
+    allowed = _listed("COORDQ_HTTP_HOSTS")
+    private = _listed("COORDQ_HTTP_PRIVATE")
     per_host = int(os.environ.get("COORDQ_HTTP_PER_HOST") or 4)
     headers = {"user-agent": "coordq-http/1", "accept-encoding": "gzip, deflate"}
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs a line for each request
@@ -356,7 +357,8 @@ async def _follow(client: HTTPClient, request: _Request, url: str) -> tuple[http
     """Fetch a page and follow redirects. Returns the last response and its body."""
     from httpx import URL, Cookies
 
-    target, cookies = URL(url), Cookies()
+    target = URL(url)
+    cookies = Cookies()
     for _ in range(REDIRECTS_MAX + 1):
         client.check(target)
         response, body = await _send(client, request, target, cookies)
@@ -365,7 +367,8 @@ async def _follow(client: HTTPClient, request: _Request, url: str) -> tuple[http
         if _origin(response.next_request.url) == _origin(target):
             cookies.extract_cookies(response)
         else:  # any header may be a secret for the first origin
-            request, cookies = replace(request, headers={}), Cookies()
+            request = replace(request, headers={})
+            cookies = Cookies()
         target = response.next_request.url
     raise Reject(f"{_without_login(url)[:200]} redirects more than {REDIRECTS_MAX} times")
 
@@ -415,7 +418,8 @@ async def _read_body(response: httpx.Response, max_bytes: int) -> bytes:
         raise Reject(
             f"{response.url.host} sent the encoding {encoding[:50]!r}, not gzip or deflate"
         )
-    parts, size = list[bytes](), 0
+    parts = list[bytes]()
+    size = 0
     async for part in response.aiter_bytes():
         size += len(part)
         if size > max_bytes:

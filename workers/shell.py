@@ -111,7 +111,8 @@ class AllowList:
 def _matches(entry: Sequence[str], command: Sequence[str]) -> bool:
     if entry[0] != command[0]:
         return False
-    patterns, arguments = entry[1:], command[1:]
+    patterns = entry[1:]
+    arguments = command[1:]
     if patterns and patterns[-1] == "**":
         patterns, arguments = patterns[:-1], arguments[: len(patterns) - 1]
     return len(patterns) == len(arguments) and all(

@@ -121,9 +121,11 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
 
 
 async def _restart_after_errors(loop: Callable[[], Awaitable[object]]) -> None:
-    now, pause_s = asyncio.get_running_loop().time, RESTART_S
+    now = asyncio.get_running_loop().time
+    pause_s = RESTART_S
     while True:
-        began, work = now(), loop()
+        began = now()
+        work = loop()
         try:
             await work
         except Exception:  # noqa: BLE001 - whatever it is, the loop is needed

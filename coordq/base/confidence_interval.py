@@ -18,7 +18,8 @@ def wilson_interval(hits: int, total: int) -> tuple[float, float]:
     """
     if not total:
         return 0.0, 1.0
-    share, square = hits / total, _Z * _Z / total
+    share = hits / total
+    square = _Z * _Z / total
     middle = share + square / 2
     spread = _Z * math.sqrt((share * (1 - share) + square / 4) / total)
     return max(0.0, (middle - spread) / (1 + square)), min(1.0, (middle + spread) / (1 + square))

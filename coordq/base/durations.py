@@ -12,7 +12,8 @@ _MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 def parse_duration(text: str) -> float | None:
     """Seconds in "90", "90s", "5m", "1h30m", "250ms", "2d"; None when it is no length of time."""
-    total, at = 0.0, 0
+    total = 0.0
+    at = 0
     text = text.strip()
     while at < len(text):
         match = _PART.match(text, at)

@@ -130,7 +130,9 @@ def parse(text: str, suffix: str) -> Any:
 
 
 def _check_limits(data: Any) -> None:
-    level, count, too_large = [data], 0, 10**DIGITS_MAX
+    level = [data]
+    count = 0
+    too_large = 10**DIGITS_MAX
     for _ in range(DEPTH_MAX + 1):
         count += len(level)
         if count > VALUES_MAX:

@@ -64,7 +64,8 @@ def new_id(shard: int = 0) -> str:
             _last_ms, _random, _counter = now, int.from_bytes(os.urandom(6), "big") >> 4, 0
             _prefixes.clear()
         elif _counter == _PAIR - 1:
-            _random, _counter = _random + 1, 0
+            _random = _random + 1
+            _counter = 0
             _prefixes.clear()
         else:
             _counter += 1

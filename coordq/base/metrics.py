@@ -42,7 +42,10 @@ class Metric:
     def __init__(
         self, name: str, description: str, *labels: str, buckets: Sequence[float] = ()
     ) -> None:
-        self.name, self.description, self.labels, self.buckets = name, description, labels, buckets
+        self.name = name
+        self.description = description
+        self.labels = labels
+        self.buckets = buckets
         self.kind = "histogram" if buckets else "counter" if name.endswith("_total") else "gauge"
         self.series: dict[Labels, list[float]] = {}
         """A counter has one number. A histogram has one for each bucket and for +Inf, and a sum."""

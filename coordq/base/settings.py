@@ -102,7 +102,8 @@ def project_folder() -> Path:
     """
     if chosen := get("PROJECT"):
         return Path(chosen).expanduser().resolve()
-    here, home = Path.cwd(), Path(os.environ.get("HOME", "/")).resolve()
+    here = Path.cwd()
+    home = Path(os.environ.get("HOME", "/")).resolve()
     for folder in (here, *here.parents):
         if folder == home:  # a repository of dotfiles does not make all projects one
             break
@@ -143,7 +144,8 @@ def for_children(values: Mapping[str, str]) -> Iterator[None]:
 
     Python's own folders are left out: a child may start another Python.
     """
-    before, library = dict(os.environ), Path(os.__file__).parent
+    before = dict(os.environ)
+    library = Path(os.__file__).parent
     folders = (Path(one).absolute() for one in sys.path if not str(one).endswith("-packages"))
     own = [str(one) for one in folders if one.exists() and not one.is_relative_to(library)]
     os.environ.update({PREFIX + name: value for name, value in values.items()})

@@ -90,7 +90,9 @@ def access_denied(text: str, what: str, namespace: str) -> RedisAccessDenied:
     roles = tuple(role for role in ROLES if set(named or ["set"]) <= set(commands(role)))
     cause = _CAUSES.get("eval" if named == ["eval"] else what, "")
     if re.search(r"access .*\bkey", text):
-        lacks, roles, cause = f"the keys {key_rule(namespace)}", ROLES, _CAUSES["keys"]
+        lacks = f"the keys {key_rule(namespace)}"
+        roles = ROLES
+        cause = _CAUSES["keys"]
     least = roles[: 2 if "reader" in roles else 1]  # the user may be meant to write, too
     lines = " or ".join(f"`coordq acl {role} --namespace {namespace}`" for role in least)
     rights = f"the rules that {lines} prints" if roles else "that right"

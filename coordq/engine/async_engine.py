@@ -390,7 +390,8 @@ class DedicatedConnection:
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command; timeout_s as in AsyncEngine.execute."""
         self._deadline = self._engine.new_deadline()
-        packed, name = pack(command), str(command[0])
+        packed = pack(command)
+        name = str(command[0])
         return await self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
 
     async def _repeat_if_lost(self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -423,7 +424,9 @@ class DedicatedConnection:
             connection = self.connection or await self._engine.connect(self.shard, self._deadline)
         except ConnectionLost:
             return None
-        self.connection, replies, failed = None, [], False
+        self.connection = None
+        replies = []
+        failed = False
         try:
             with AnswerTimeout(self._deadline.limit(REPLY_TIMEOUT_S), self._deadline):
                 await connection.send(b"".join(map(pack, commands)))

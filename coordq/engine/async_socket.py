@@ -59,7 +59,8 @@ class AsyncSocketConnection:
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         options = self._options
-        host, port = options.get("host", "localhost"), options.get("port", 6379)
+        host = options.get("host", "localhost")
+        port = options.get("port", 6379)
         path = options.get("path", "") if self.endpoint.kind == "unix" else None
         try:
             async with asyncio.timeout(options["socket_connect_timeout"]):

@@ -100,13 +100,15 @@ def chunks(
     bytes_max: int = PAGE_BYTES,
 ) -> Iterator[list[T]]:
     """Yields `items` in lists of `most`. With `size_of`, a list also ends at `bytes_max`."""
-    chunk, size = [], 0
+    chunk = []
+    size = 0
     for item in items:
         chunk.append(item)
         size += size_of(item) if size_of else 0
         if len(chunk) == most or size >= bytes_max:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
     if chunk:
         yield chunk
 

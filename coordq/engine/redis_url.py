@@ -176,7 +176,8 @@ def _with_objects(address: RedisURL, given: dict[str, object]) -> RedisURL:
     """Adds the credential provider and the SSL context to the options."""
     query = _read_query(address.url.partition("?")[2])
     objects = read_objects({name: given.get(name) or query.get(name) for name in OBJECT_OPTIONS})
-    url, options = address.url, address.options
+    url = address.url
+    options = address.options
     if objects and address.kind in {"embedded", "fake"}:
         raise _invalid(url, f"{next(iter(objects))} is for a Redis server")
     if "credential_provider" in objects and options.keys() & {"username", "password"}:
@@ -371,7 +372,8 @@ def _options(url: str, query: dict[str, str], credentials: str, *, tls: bool) ->
 def _host(text: str, port: int) -> tuple[str, int]:
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
-        separator, number = rest[:1], rest[1:]
+        separator = rest[:1]
+        number = rest[1:]
     else:
         host, separator, number = text.partition(":")
     if not host:
@@ -416,12 +418,14 @@ def read_objects(given: dict[str, Any]) -> dict[str, Any]:
         found = _load(name, value) if isinstance(value, str) else value
         if name == "credential_provider":
             is_right = hasattr(found, "get_credentials") and not isinstance(found, type)
-            objects[name], wanted = CheckedProvider(found), "a redis.CredentialProvider"
+            objects[name] = CheckedProvider(found)
+            wanted = "a redis.CredentialProvider"
         else:
             import ssl
 
             is_right = isinstance(found, ssl.SSLContext)
-            objects[name], wanted = found, "an ssl.SSLContext"
+            objects[name] = found
+            wanted = "an ssl.SSLContext"
         if not is_right:
             raise InvalidInput(
                 f"{name} must be {wanted}, not {type(found).__name__}.", code="invalid-url"

@@ -40,7 +40,8 @@ def check_mode(fields: dict[str, str], address: RedisURL) -> None:
     if not mode or mode == address.kind or (mode == "standalone" and not address.hosts):
         return
     shown = urlsplit(address.shown)
-    scheme, hosts = shown.scheme.partition("+")[0], shown.netloc
+    scheme = shown.scheme.partition("+")[0]
+    hosts = shown.netloc
     if mode == "sentinel":
         master = fields.get("master0", "name=NAME").partition(",")[0].removeprefix("name=")
         raise wrong_url(address, "is a Sentinel", f"{scheme}+sentinel://{hosts}/{master}")
@@ -96,7 +97,8 @@ def hello(address: RedisURL, *, known: int = 0) -> Call[int]:
     """
 
     def read(reply: Any) -> int:
-        schema, shards = _number(reply[0]), _number(reply[1])
+        schema = _number(reply[0])
+        shards = _number(reply[1])
         if schema is None or shards is None or not 1 <= shards <= SHARDS_MAX:
             raise SchemaMismatch(
                 f"The layout of namespace {address.namespace!r} was not written by coordq: "

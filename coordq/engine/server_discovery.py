@@ -255,7 +255,8 @@ class SentinelLocator:
 
     def _ask_sentinels(self, deadline: Deadline) -> tuple[str, int]:
         """Ask for the master. The sentinel that answered is asked first the next time."""
-        service, failures = self._address.service, list[Exception]()
+        service = self._address.service
+        failures = list[Exception]()
         for at, host in enumerate(self._hosts):
             try:
                 found = self._ask(
@@ -335,7 +336,8 @@ class ClusterLocator:
                     break
             else:
                 slots, known = _read_slots(reply, host)
-                self._slots, self._client.has_answered = slots, True
+                self._slots = slots
+                self._client.has_answered = True
                 asked = self._nodes[: len(failures) + 1]
                 rest = self._nodes[len(failures) + 1 :]
                 self._nodes = list(dict.fromkeys([*rest, *(set(known) - set(asked)), *asked]))

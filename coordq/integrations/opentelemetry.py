@@ -161,7 +161,8 @@ def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
 
 
 def _record_error(span: trace.Span, error: dict[str, Any]) -> None:
-    kind, message = str(error.get("type", "")), str(error.get("message", ""))
+    kind = str(error.get("type", ""))
+    message = str(error.get("message", ""))
     span.set_attribute("error.type", kind)
     span.set_status(StatusCode.ERROR, f"{kind}: {message}")
     span.add_event(

@@ -78,8 +78,11 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     ) -> None:
         handler = self._emit_text if emit else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
-        self._emits, self._users_handler, self._cost = emit, event_stream_handler, cost
-        self._approvals, self._approval_timeout = approvals, approval_timeout
+        self._emits = emit
+        self._users_handler = event_stream_handler
+        self._cost = cost
+        self._approvals = approvals
+        self._approval_timeout = approval_timeout
 
     @property
     def in_durable_context(self) -> bool:
@@ -179,7 +182,9 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     ) -> None:
         config = durable.RoleBasedOperationConfig[Any](model={}, event={}, capability={}, tool={})
         super().__init__(agent_name=name, config=config)
-        self._name, self._cost, self._stores_events = name, cost, stores_events
+        self._name = name
+        self._cost = cost
+        self._stores_events = stores_events
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
         async def spending(params: Any) -> Any:
@@ -217,7 +222,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             what = run.tool_name
         key = _key(self._name, run, f"{what}[{call_id}]" if call_id else what)
         # Pydantic AI repeats an operation from other asyncio tasks, so coordq cannot count it.
-        completed, call = _completed.get(Counter()), _Operation(body)
+        completed = _completed.get(Counter())
+        call = _Operation(body)
         numbered = _short(f"{key} {completed[key] + 1}") if completed[key] else key
         result = await ctx.step(numbered, _Operation.run, call)
         completed[key] += 1

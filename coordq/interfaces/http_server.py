@@ -110,7 +110,8 @@ class AccessMiddleware:
         await app(scope, receive, send)
 
     def _refusal(self, headers: Headers, caller: Caller | None) -> Response | None:
-        host, origin = headers.get("host", ""), headers.get("origin")
+        host = headers.get("host", "")
+        origin = headers.get("origin")
         name = _host_name(f"//{host}")
         if name not in self._hosts and not _is_address(name):
             text = f"This server does not answer to {name!r}. If it should, add --allow-host."
@@ -134,7 +135,8 @@ def _too_large(size: int) -> JSONResponse | None:
 
 async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
     """Reads a chunked body up to the limit. Returns a `receive` that repeats it, and its size."""
-    body, last = bytearray(), {"more_body": True}
+    body = bytearray()
+    last = {"more_body": True}
     while last.get("more_body") and len(body) <= MAX_BODY_BYTES:
         last = dict(message := await receive())
         body += message.get("body", b"")

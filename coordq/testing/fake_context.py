@@ -56,7 +56,8 @@ class FakeContext(Context[Any]):
         results: Mapping[str, Any] | None = None,
         client: Any = None,
     ) -> None:
-        task_id, recorder = new_id(0), _Recorder(results or {})
+        task_id = new_id(0)
+        recorder = _Recorder(results or {})
         self._first_claim = Claim(
             id=task_id,
             fence=attempt,
@@ -95,7 +96,8 @@ class FakeContext(Context[Any]):
         self._handler = handler
         spec = replace(self._first_claim.spec, name=handler.name, queue=handler.options.queue)
         self._claim = replace(self._first_claim, spec=spec)
-        self.agent, self.persona = handler.agent.name, handler.agent.metadata.persona
+        self.agent = handler.agent.name
+        self.persona = handler.agent.metadata.persona
         self.max_attempts = handler.options.max_attempts or self.max_attempts
         return self._run_and_check(call) if handler.is_async else call()
 
@@ -181,10 +183,12 @@ class _Recorder:
         return await asyncio.to_thread(fn, *args, **kwargs)
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
-        name, args = child.task, dict(child.args or {})
+        name = child.task
+        args = dict(child.args or {})
         if not isinstance(name, str):
             name, args, _ = name.flow_item(args)
-        task_id, results = child_id(claim.id, child.key), self._results
+        task_id = child_id(claim.id, child.key)
+        results = self._results
         self.spawned.append((name, args))
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id

@@ -22,11 +22,14 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 
 AGENTS: Final = 1_000
 WORKERS: Final = 50
-ROLES, CAPABILITIES = 10, 7
+ROLES = 10
+CAPABILITIES = 7
 CALLS: Final = 2_000
 ARRIVALS: Final = 30_000
-FAST_MS, SLOW_MS = 10.0, 50.0
-FAST, SLOW = 8, 2
+FAST_MS = 10.0
+SLOW_MS = 50.0
+FAST = 8
+SLOW = 2
 USE: Final = 0.6
 """The load, as a share of what all agents could do."""
 
@@ -47,7 +50,8 @@ def _registered(client: Client) -> Figures:
     """50 workers send heartbeats and register 20 agents each."""
     took_s = 0.0
     for worker in range(WORKERS):
-        numbers, name = _hosted(worker), f"worker-{worker}"
+        numbers = _hosted(worker)
+        name = f"worker-{worker}"
         info: dict[str, Any] = {
             "worker": name,
             "zone": f"zone-{worker % 5}",
@@ -98,7 +102,8 @@ def _looks(client: Client) -> Figures:
     figures: Figures = {}
     for name, call in queries.items():
         call()
-        cpu_s, times = thread_time(), [_ms(call) for _ in range(CALLS)]
+        cpu_s = thread_time()
+        times = [_ms(call) for _ in range(CALLS)]
         figures[f"agents, 1,000: {name}, p50, ms"] = median(times)
         figures[f"agents, 1,000: {name}, p99, ms"] = quantiles(times, n=100)[-1]
         figures[f"agents, 1,000: {name}, CPU, ms"] = (thread_time() - cpu_s) / CALLS * 1000
@@ -133,14 +138,17 @@ class _FakeClock:
 
 def waits(kind: str, *, arrivals: int = ARRIVALS, seed: int = 1) -> list[float]:
     """Simulates random arrivals and service times; returns the ms that each call took."""
-    rng, now = random.Random(seed), _FakeClock()
+    rng = random.Random(seed)
+    now = _FakeClock()
     balancer = make_balancer(kind, clock=now, warm_up_s=0, rng=random.Random(seed))
     mean_ms = {f"fast-{n}": FAST_MS for n in range(FAST)} | {
         f"slow-{n}": SLOW_MS for n in range(SLOW)
     }
     candidates = [BalancerCandidate(name) for name in mean_ms]
     rate = USE * sum(1000 / ms for ms in mean_ms.values())
-    free_at, running, times = dict.fromkeys(mean_ms, 0.0), list[tuple[float, str, float]](), []
+    free_at = dict.fromkeys(mean_ms, 0.0)
+    running = list[tuple[float, str, float]]()
+    times = []
     arrived = 0.0
     for _ in range(arrivals):
         arrived += rng.expovariate(rate)

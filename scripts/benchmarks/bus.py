@@ -47,7 +47,9 @@ _SPAWN = multiprocessing.get_context("spawn")
 def _read(arguments: tuple[str, int]) -> tuple[float, float, int]:
     """Receives and acknowledges until nothing comes; returns begin, end, and number."""
     url, _ = arguments
-    amount, start, end = 0, 0.0, 0.0
+    amount = 0
+    start = 0.0
+    end = 0.0
     with connect(url) as client, client.bus.subscribe(group="g", prefetch=READ) as messages:
         done: list[Any] = []
         while True:
@@ -137,7 +139,8 @@ def _mesh_us(server: BenchmarkServer, agents: int) -> tuple[float, float]:
     with connect(server.url) as client:
         for group in groups:
             client.bus.add_group(ConsumerGroup(group))
-        before, start = server.snapshot().cpu_s, clock.monotonic()
+        before = server.snapshot().cpu_s
+        start = clock.monotonic()
         for _ in range(rounds):
             for name in names:
                 client.bus.publish_many(
@@ -145,7 +148,8 @@ def _mesh_us(server: BenchmarkServer, agents: int) -> tuple[float, float]:
                 )
             seen = _take_all(client, groups, nonces)
             assert seen == agents * (agents - 1), "some were lost"
-        seconds, spent = clock.monotonic() - start, server.snapshot().cpu_s - before
+        seconds = clock.monotonic() - start
+        spent = server.snapshot().cpu_s - before
     server.flush()
     return seconds / amount * 1e6, spent / amount * 1e6
 
@@ -153,7 +157,8 @@ def _mesh_us(server: BenchmarkServer, agents: int) -> tuple[float, float]:
 def _take_all(client: Client, groups: list[str], nonces: Any) -> int:
     """Receives and acknowledges everything, as one worker that hosts all agents."""
     settled: list[Settlement] = []
-    seen, consumer = 0, uuid4().hex
+    seen = 0
+    consumer = uuid4().hex
     while True:
         call = ack_and_receive(
             0, consumer, groups, limit=READ, nonce=next(nonces), settlements=settled
@@ -182,7 +187,8 @@ def _mesh(server: BenchmarkServer) -> Figures:
 def _flood(arguments: tuple[str, float]) -> int:
     """Publishes as fast as possible; returns the number of messages."""
     url, seconds = arguments
-    amount, end = 0, clock.monotonic() + seconds
+    amount = 0
+    end = clock.monotonic() + seconds
     with connect(url) as client:
         while clock.monotonic() < end:
             items = [(TOPIC, body(0)) for _ in range(100)]
@@ -193,7 +199,8 @@ def _flood(arguments: tuple[str, float]) -> int:
 def _alarm(arguments: tuple[str, float]) -> int:
     """Publishes a critical message every 50 ms; returns their number."""
     url, seconds = arguments
-    amount, end = 0, clock.monotonic() + seconds
+    amount = 0
+    end = clock.monotonic() + seconds
     with connect(url) as client:
         while clock.monotonic() < end:
             client.bus.publish(TOPIC, {"at": clock.monotonic()}, priority="critical")
@@ -205,7 +212,8 @@ def _alarm(arguments: tuple[str, float]) -> int:
 def _overflow(server: BenchmarkServer) -> Figures:
     """Two processes fill a channel whose consumer is ten times slower, until everything is read."""
     waits: list[float] = []
-    read, most = 0, 0
+    read = 0
+    most = 0
     with connect(server.url) as client, client.bus.subscribe("bench.*", group="g") as messages:
         client.bus.set_channel_capacity("**", max_entries=BOUND, max_bytes=BOUND_BYTES)
         empty = server.snapshot().memory

@@ -14,7 +14,9 @@ from coordq.work.tasks.calls.enqueue import TaskRequest, enqueue_many
 from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.payload import dump_args
 
-LARGE, SMALL, EACH = 100_000, 99, 10
+LARGE = 100_000
+SMALL = 99
+EACH = 10
 ROUNDS = (SMALL + 1) * EACH
 AT_ONCE = 20
 TASKS = 10_000

@@ -72,9 +72,11 @@ def _flow(
 ) -> tuple[float, float, float]:
     """Returns the seconds to submit a flow, and the us in scripts for a task: submit, run."""
     with connect(server.url) as client:
-        before, start = server.script_us(), clock.monotonic()
+        before = server.script_us()
+        start = clock.monotonic()
         client.flows.run(build())
-        submit_s, submitted = clock.monotonic() - start, server.script_us()
+        submit_s = clock.monotonic() - start
+        submitted = server.script_us()
         assert len(run_all(client, at_once)) == tasks, "some were lost, or wait for ever"
         worked = server.script_us()
     server.flush()

@@ -14,8 +14,11 @@ from benchmarks.workers import RunTimesFile, worker
 from coordq import connect
 
 WORKERS = 8
-RATE, WINDOW_S = 100, 60
-AT_ONCE, TASKS, KILLS = 5, 600, 5
+RATE = 100
+WINDOW_S = 60
+AT_ONCE = 5
+TASKS = 600
+KILLS = 5
 
 
 def _accuracy(server: BenchmarkServer, window: str) -> Figures:

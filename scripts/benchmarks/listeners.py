@@ -43,14 +43,16 @@ def _drain(server: BenchmarkServer, children: int) -> Figures:
     label = "1 process" if children == 1 else f"{children} processes"
     figures = {f"listeners: handled, {label} /s": drain_rate(records, children)}
     if children == 1:
-        calls, spent = after.calls - before.calls, cpu_us(before.cpu_s, after.cpu_s, MESSAGES)
+        calls = after.calls - before.calls
+        spent = cpu_us(before.cpu_s, after.cpu_s, MESSAGES)
         figures["listeners: commands per message handled"] = calls / MESSAGES
         figures["listeners: Redis CPU per message handled, us"] = spent
     return figures
 
 
 def _throughput(server: BenchmarkServer) -> Figures:
-    one, two = _drain(server, 1), _drain(server, 2)
+    one = _drain(server, 1)
+    two = _drain(server, 2)
     raw = raw_rate(server.raw, server.port, MESSAGES)
     server.flush()
     rate = two["listeners: handled, 2 processes /s"]

@@ -23,8 +23,13 @@ from coordq import Client, connect
 from coordq.base import clock
 from coordq.engine import keys
 
-TASKS, QUEUES, WORKERS, CHANNELS = 1_000_000, 3_000, 1_000, 1_000
-DRAIN, ROUNDS, SCRAPES = 20_000, 7, 5
+TASKS = 1_000_000
+QUEUES = 3_000
+WORKERS = 1_000
+CHANNELS = 1_000
+DRAIN = 20_000
+ROUNDS = 7
+SCRAPES = 5
 SCRAPE_EVERY_S = 5
 """Three times as often as in scripts/deploy/prometheus."""
 HEALTH_PORT = "COORDQ_WORKER_HEALTH_PORT"
@@ -37,7 +42,8 @@ def monitoring(server: BenchmarkServer) -> Figures:
 
 def scrape(server: BenchmarkServer, tasks: int = TASKS, queues: int = QUEUES) -> Figures:
     """Scrapes a large fleet. Its workers are copies of a real one's entry in Redis."""
-    longest, took = [], []
+    longest = []
+    took = []
     with (
         connect(server.url) as client,
         ProcessGroup() as processes,
@@ -67,7 +73,8 @@ def scrape(server: BenchmarkServer, tasks: int = TASKS, queues: int = QUEUES) ->
 
 
 def _fill(client: Client, tasks: int, queues: int) -> None:
-    root, execute = keys.root(client.namespace, 0), client.engine.execute
+    root = keys.root(client.namespace, 0)
+    execute = client.engine.execute
     run_times = RunTimesFile(1)
     with worker(client.engine.address.with_shards, run_times):
         info = wait_until(
@@ -119,7 +126,8 @@ def _race(server: BenchmarkServer, tasks: int) -> float:
     on the same processor.
     """
     with ExitStack() as stack:
-        port, racers = free_ports(1)[0], []
+        port = free_ports(1)[0]
+        racers = []
         for name, variables in (("plain", {}), ("scraped", {HEALTH_PORT: str(port)})):
             url = f"{server.url}?ns={name}"
             client = stack.enter_context(connect(url))
@@ -135,7 +143,8 @@ def _race(server: BenchmarkServer, tasks: int) -> float:
         stack.enter_context(_scraping(port))
         moments = [[at for at, _ in run_times.wait_for(tasks)] for _, run_times in racers]
     server.flush()
-    begin, end = max(map(min, moments)), min(map(max, moments))
+    begin = max(map(min, moments))
+    end = min(map(max, moments))
     plain, scraped = (sum(begin < at <= end for at in one) for one in moments)
     return scraped / plain
 

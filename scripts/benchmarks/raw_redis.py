@@ -59,7 +59,8 @@ class RawClient:
         self, key: str, group: str, consumer: str, amount: int
     ) -> tuple[float, float, int]:
         """Reads all with XREADGROUP, XACK and XDEL; returns begin, end, and number."""
-        start, taken = clock.monotonic(), 0
+        start = clock.monotonic()
+        taken = 0
         while True:
             read: Any = self._redis.xreadgroup(group, consumer, {key: ">"}, count=amount)
             if not read:
@@ -73,7 +74,8 @@ class RawClient:
 
     def _rate(self, once: Callable[[], object], amount: int, seconds: float) -> float:
         once()
-        done, start = 0, clock.monotonic()
+        done = 0
+        start = clock.monotonic()
         while (passed := clock.monotonic() - start) < seconds:
             once()
             done += amount

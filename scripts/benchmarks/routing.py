@@ -60,7 +60,8 @@ def routing(_server: BenchmarkServer) -> Figures:
 
     All figures but one use texts that nothing was tuned with.
     """
-    tuned, held = tuning_set(), held_out()
+    tuned = tuning_set()
+    held = held_out()
     figures: Figures = {}
     for name in available():
         embedder = remembering(choose(name))
@@ -187,7 +188,8 @@ def _timed(
     """Returns the ms that each call took, by the clock and by the CPU, without the first few."""
     spent = []
     for text in texts:
-        start, busy = clock.monotonic(), thread_time()
+        start = clock.monotonic()
+        busy = thread_time()
         found = function(text)
         took = (clock.monotonic() - start) * 1000, (thread_time() - busy) * 1000
         if is_counted(found):

@@ -105,7 +105,8 @@ def evaluate_cache(router: SemanticRouter, texts: Iterable[LabelledText]) -> Cac
     requests: set[int] = set()
     counts: Counter[str] = Counter()
     for one in texts:
-        new, again = one.text not in seen, one.request in requests
+        new = one.text not in seen
+        again = one.request in requests
         seen.add(one.text)
         requests.add(one.request)
         decision = router.route(one.text)

@@ -39,9 +39,11 @@ def startup(server: BenchmarkServer, other_python: str | None = None) -> Figures
     if other_python is None:
         return _measure(server, sys.executable)
     if next(_pairs) % 2:
-        theirs, ours = _measure(server, other_python), _measure(server, sys.executable)
+        theirs = _measure(server, other_python)
+        ours = _measure(server, sys.executable)
     else:
-        ours, theirs = _measure(server, sys.executable), _measure(server, other_python)
+        ours = _measure(server, sys.executable)
+        theirs = _measure(server, other_python)
     figures = {}
     for name, value in ours.items():
         figures[name] = value

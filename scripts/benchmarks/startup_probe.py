@@ -12,7 +12,10 @@ import time
 
 import coordq
 
-ENQUEUES, DRAIN, TRIPS, WARM = 3_000, 10_000, 500, 200
+ENQUEUES = 3_000
+DRAIN = 10_000
+TRIPS = 500
+WARM = 200
 
 agent = coordq.Agent("bench")
 

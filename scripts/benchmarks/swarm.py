@@ -56,7 +56,8 @@ FAILURES = (
 ZONES = 10
 SETTLE_BEATS = 4.0
 WINDOWS = 10
-BEATS_GOAL, SUPERVISOR_GOAL = 3.0, 10.0
+BEATS_GOAL = 3.0
+SUPERVISOR_GOAL = 10.0
 AGENT = """
 from coordq import Agent
 
@@ -106,7 +107,8 @@ class SimulatedWorkers:
             self._loops.append(asyncio.create_task(self._send_regularly(beats)))
 
     async def _claim(self, connection: DedicatedConnection, number: int) -> tuple[str, ...]:
-        who, nonce = f"swarm.{number}/0.0:a", f"swarm{number}"
+        who = f"swarm.{number}/0.0:a"
+        nonce = f"swarm{number}"
         request = ClaimRequest(
             who, nonce, self._options.tasks, "default", join_routes(["hold"]), self._lease_ms
         )
@@ -142,11 +144,13 @@ class SimulatedWorkers:
         )
         request = HeartbeatRequest(info["worker"], members, text, self._lease_ms)
         if kind is not BeatKind.FULL:
-            now_ms, detailed = schedule.redis_ms(began), kind is BeatKind.CHECK
+            now_ms = schedule.redis_ms(began)
+            detailed = kind is BeatKind.CHECK
             replies = await connection.attempt(
                 *brief_heartbeat(self._root, request, now_ms, detailed=detailed)
             )
-            received_s, answer = clock.monotonic(), read_brief_reply(request, replies)
+            received_s = clock.monotonic()
+            answer = read_brief_reply(request, replies)
             if answer.ok and answer.detailed:
                 schedule.expiry_s = lease_end_s(answer.lease_expires_in_ms)
                 schedule.record_check(sent_s=began, received_s=received_s, now_ms=answer.now_ms)
@@ -189,12 +193,15 @@ class UsageMeter:
         workers: SimulatedWorkers,
         supervisors: list[BenchmarkProcess],
     ) -> None:
-        self._server, self._workers, self._supervisors = server, workers, supervisors
+        self._server = server
+        self._workers = workers
+        self._supervisors = supervisors
         self._first = self._read()
 
     def rates(self) -> dict[str, float]:
         """Usage a second, since the last call."""
-        last, first = self._read(), self._first
+        last = self._read()
+        first = self._first
         self._first = last
         spent_s = last["at"] - first["at"]
         return {name: (last[name] - first[name]) / spent_s for name in last}
@@ -285,11 +292,9 @@ async def _measure_usage(seconds: float, meter: UsageMeter) -> dict[str, float]:
 
 def figures(results: dict[str, Any]) -> list[Figure]:
     """The rows of the table."""
-    unwatched, watched, beats = (
-        results["unwatched"],
-        results["watched"],
-        results["unwatched"]["beats"],
-    )
+    unwatched = results["unwatched"]
+    watched = results["watched"]
+    beats = results["unwatched"]["beats"]
     extra = watched["redis"] - unwatched["redis"]
     return [
         Figure("heartbeats /s", beats),

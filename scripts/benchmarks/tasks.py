@@ -17,7 +17,12 @@ from coordq.fleet.supervisor.calls import get_leader
 Figures = dict[str, float]
 PAYLOAD = "x" * 100
 BULK = 500
-ONE, MANY, DRAIN, TRIPS, IDLE_S, PROBE_S = 5_000, 20_000, 20_000, 1_000, 10.0, 0.5
+ONE = 5_000
+MANY = 20_000
+DRAIN = 20_000
+TRIPS = 1_000
+IDLE_S = 10.0
+PROBE_S = 0.5
 CALLERS = 100
 _WARM = 500
 
@@ -153,9 +158,11 @@ def measure_idle(server: BenchmarkServer, client: Client, pid: int) -> IdleCost:
     """Measures the only worker, once it is idle. pid: its parent's."""
     child = int(client.workers.list()[0].info["children"][0]["pid"])
     time.sleep(1)
-    before, cpu_before = server.snapshot(), cpu_seconds(pid) + cpu_seconds(child)
+    before = server.snapshot()
+    cpu_before = cpu_seconds(pid) + cpu_seconds(child)
     time.sleep(IDLE_S)
-    after, cpu_after = server.snapshot(), cpu_seconds(pid) + cpu_seconds(child)
+    after = server.snapshot()
+    cpu_after = cpu_seconds(pid) + cpu_seconds(child)
     calls = (after.calls - before.calls) / IDLE_S
     return IdleCost(calls, (cpu_after - cpu_before) / IDLE_S * 100, pss_mb(child))
 
@@ -183,9 +190,11 @@ def idle_supervisor(server: BenchmarkServer) -> Figures:
             supervisor = processes.supervisor(name, server.url)
             wait_until(lambda: len(client.engine.run(get_leader()).supervisors) == known, name)
             time.sleep(1)
-            before, cpu_before = server.snapshot(), cpu_seconds(supervisor.pid)
+            before = server.snapshot()
+            cpu_before = cpu_seconds(supervisor.pid)
             time.sleep(IDLE_S)
-            after, cpu_after = server.snapshot(), cpu_seconds(supervisor.pid)
+            after = server.snapshot()
+            cpu_after = cpu_seconds(supervisor.pid)
             return (after.calls - before.calls) / IDLE_S, (cpu_after - cpu_before) / IDLE_S * 100
 
         leading, leading_cpu = measure("leads", 1)

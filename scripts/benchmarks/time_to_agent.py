@@ -88,7 +88,8 @@ async def _measure(url: str, embedder: str) -> Figures:
         await client.routing.configure(embedder=embedder)
         await client.routing.routes()  # builds the index
         for decline_ms in DECLINE_MS:
-            label, means = f"time to agent, {embedder}, {decline_ms} ms to decline", {}
+            label = f"time to agent, {embedder}, {decline_ms} ms to decline"
+            means = {}
             for way in WAYS:
                 results = await _deliver_all(client, texts, way, decline_ms)
                 times_ms, asked = zip(*results, strict=True)

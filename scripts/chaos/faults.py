@@ -62,7 +62,8 @@ def inject(system: SystemUnderTest, fault: Fault) -> InjectedFault:
     try:
         target, undo = _INJECTORS[fault.kind](system, fault)
     except (OSError, CoordqError) as error:
-        target, undo = f"nothing: {error}", _do_nothing
+        target = f"nothing: {error}"
+        undo = _do_nothing
     return InjectedFault(fault, target, at_ms, undo)
 
 
@@ -85,7 +86,8 @@ def _kill(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     process = _process(system, fault)
     if not process.is_running:
         return f"{process.name}, which had ended", _do_nothing
-    process.is_down, pid = True, process.pid
+    process.is_down = True
+    pid = process.pid
     process.kill()
 
     def start() -> bool:
@@ -108,7 +110,8 @@ def _kill_child(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
 def _kill_container(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
     """Enqueues a hog among healthy tasks, as soon as Redis lets it. Ends when the hog has ended."""
     items = [(name, None, {"id": new_id()}) for name in (*NEIGHBOURS, HOG, *NEIGHBOURS)]
-    hog_id, since = items[len(NEIGHBOURS)][2]["id"], clock.monotonic()
+    hog_id = items[len(NEIGHBOURS)][2]["id"]
+    since = clock.monotonic()
 
     def has_ended() -> bool:
         try:

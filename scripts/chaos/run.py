@@ -67,7 +67,8 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
         raise
     say("everything has ended; reading the journals")
     history = read_history(folder)
-    history.final_state, history.live_pids = final_state, live_pids
+    history.final_state = final_state
+    history.live_pids = live_pids
     history.unexpected_exits = exits
     history.replicated = settings.durability == "replica"
     history.offset_ms = _clock_offset_ms()
@@ -125,7 +126,9 @@ def _clock_offset_ms() -> int:
     """The wall clock minus the monotonic clock, from the reading of both that was quickest."""
     readings = []
     for _ in range(CLOCK_READINGS):
-        before, now_ms, after = clock.monotonic(), clock.now_ms(), clock.monotonic()
+        before = clock.monotonic()
+        now_ms = clock.now_ms()
+        after = clock.monotonic()
         readings.append((after - before, now_ms - int(before * 1000)))
     return min(readings)[1]
 
@@ -143,11 +146,15 @@ class _ScheduleRunner:
 
     def __init__(self, system: SystemUnderTest, schedule: tuple[Fault, ...], say: Say) -> None:
         self.injected = list[InjectedFault]()
-        self._system, self._schedule, self._say = system, schedule, say
+        self._system = system
+        self._schedule = schedule
+        self._say = say
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         self._looked_at = 0.0
-        self._progress, self._progress_at, self._times_empty = (-1, -1, -1), 0.0, 0
+        self._progress = (-1, -1, -1)
+        self._progress_at = 0.0
+        self._times_empty = 0
 
     def run(self) -> None:
         """Injects all faults, then waits until all work has ended, or nothing ends any more."""

@@ -44,7 +44,9 @@ from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from dashboard import sample
 
-FIRST_BYTE_GOAL_MS, CALL_GOAL_MS, TABS_GOAL = 200, 5, 2
+FIRST_BYTE_GOAL_MS = 200
+CALL_GOAL_MS = 5
+TABS_GOAL = 2
 OWN_CALLS: Final = ("tasks/list_tasks", "tasks/get_records", "history")
 """The calls that exist for the dashboard's lists and charts; the others are older."""
 LOGGED_US: Final = 20
@@ -52,7 +54,10 @@ BEAT_S: Final = 60
 LEASE_MS: Final = 3_600_000
 UPDATE_S: Final = 2.0
 """As in dashboard.js."""
-NAMES, TENANTS, ERRORS, BATCH = 5, 10, 20, 100
+NAMES = 5
+TENANTS = 10
+ERRORS = 20
+BATCH = 100
 WAIT_S: Final = 300
 FLOW_FILES: Final = 1_700
 """With these, the demo's flow has about 5,000 steps."""
@@ -62,7 +67,9 @@ class HeartbeatSender:
     """Keeps workers registered, without their processes."""
 
     def __init__(self, client: coordq.Client, info: dict[str, Any], amount: int) -> None:
-        self._client, self._amount, self._due_at = client, amount, 0.0
+        self._client = client
+        self._amount = amount
+        self._due_at = 0.0
         self._info = info | {"beat_ms": BEAT_S * 1000, "lease_ms": LEASE_MS}
 
     def send_if_due(self) -> None:
@@ -96,7 +103,8 @@ def _run_tasks(client: coordq.Client, state: str, amount: int) -> None:
         client.tasks.enqueue_many([("charge", {"order": at}) for at in batch], queue="queue-0")
         left = list(batch)
         while left:
-            routes, nonce = join_routes(["charge"]), coordq.new_id()
+            routes = join_routes(["charge"])
+            nonce = coordq.new_id()
             request = ClaimRequest("worker-0/0.0:a", nonce, len(left), "queue-0", routes, LEASE_MS)
             outcomes = [
                 TaskOutcome(state, one.id, one.fence, _body(state, left.pop()))
@@ -178,7 +186,9 @@ class DashboardMeter:
     def __init__(
         self, server: BenchmarkServer, browser: httpx.Client, workers: HeartbeatSender
     ) -> None:
-        self._server, self._browser, self._workers = server, browser, workers
+        self._server = server
+        self._browser = browser
+        self._workers = workers
         self._scripts = {
             server.raw.command("SCRIPT", "LOAD", scripts.load(name).source).decode(): name
             for name in scripts.names()
@@ -194,13 +204,15 @@ class DashboardMeter:
     def visit(self, address: str, calls_ms: CallTimes) -> PageVisit:
         """Opens a page, and adds its calls to `calls_ms`. Raises if it shows an error."""
         self._reset()
-        before, began = self._server.snapshot(), clock.monotonic()
+        before = self._server.snapshot()
+        began = clock.monotonic()
         with self._browser.stream("GET", address) as response:
             first_byte_s = clock.monotonic() - began
             is_complete = b'data-version=""' not in response.raise_for_status().read()
         if not is_complete:
             wait_until(partial(self._update, address), address, within_s=WAIT_S)
-        content_s, after = clock.monotonic() - began, self._server.snapshot()
+        content_s = clock.monotonic() - began
+        after = self._server.snapshot()
         if not is_complete:  # updates have the status 200 also if they show an error
             self._browser.get(address).raise_for_status()
         numbers: Counter[str] = Counter()
@@ -226,7 +238,8 @@ class DashboardMeter:
     def poll(self, tabs: Sequence[str], seconds: float) -> tuple[float, float]:
         """Keeps tabs open. Returns Redis's commands and milliseconds of CPU, each per second."""
         self._reset()
-        before, began = self._server.snapshot(), clock.monotonic()
+        before = self._server.snapshot()
+        began = clock.monotonic()
 
         def keep_updating(number: int) -> None:
             time.sleep(number * UPDATE_S / len(tabs))
@@ -276,7 +289,8 @@ def measure_tabs(
     meter: DashboardMeter, tabs: int, seconds: float
 ) -> tuple[list[str], list[Figure]]:
     """Compares many tabs with one on each of the same pages."""
-    rows, figures = [["open tabs", "commands /s", "Redis CPU, ms/s"]], []
+    rows = [["open tabs", "commands /s", "Redis CPU, ms/s"]]
+    figures = []
     for name, pages in {
         "the overview": ["/"],
         "all pages": [one.path for one in NAVIGATION],
@@ -296,7 +310,8 @@ def measure_tabs(
 def run(options: argparse.Namespace) -> tuple[str, list[Figure]]:
     """Returns the report, and the figures in it."""
     with BenchmarkServer() as server, ProcessGroup() as processes:
-        facts, info = describe_machine(server.version), take_info(server, processes)
+        facts = describe_machine(server.version)
+        info = take_info(server, processes)
         with (
             coordq.connect(server.url) as client,
             httpx.Client(timeout=WAIT_S, trust_env=False) as browser,
@@ -304,7 +319,8 @@ def run(options: argparse.Namespace) -> tuple[str, list[Figure]]:
             workers = HeartbeatSender(client, info, options.workers)
             workers.send_if_due()
             fill(client, options)
-            stats, pages = client.stats(), addresses(client, add_other_things(client))
+            stats = client.stats()
+            pages = addresses(client, add_other_things(client))
             dashboard = processes.coordq("dashboard", server.url, "dashboard", "--port", "0")
             link = wait_until(
                 lambda: re.search(r"(http://\S+)/\?\S+\n", dashboard.log_tail()), "a link"

@@ -50,7 +50,8 @@ def shop_fleet(client: Client) -> Iterator[None]:
 
 def add_tasks(client: Client) -> dict[str, str]:
     """Adds tasks in all states, and waits until they are there. Returns some ids by task name."""
-    tasks, draw = client.tasks, random.Random(7)
+    tasks = client.tasks
+    draw = random.Random(7)
     client.limits.set("openai", rate="600/min", concurrency=8)
     client.queues.set("mail", max_backlog=10_000)
     charges = [(41_000 + at, draw.uniform(5, 200)) for at in range(GATEWAY_ERRORS)]
@@ -191,7 +192,8 @@ def add_plan_and_memory(client: Client) -> None:
 
 def add_history(client: Client) -> None:
     """Makes up the counts of the last day, since nobody can wait for a day to take a picture."""
-    draw, now = random.Random(7), redis_now_ms() // 60_000
+    draw = random.Random(7)
+    now = redis_now_ms() // 60_000
     for minute in range(now - 1439, now + 2):  # until the pictures are taken
         done = int(900 + 350 * math.sin((minute - now) / 9) + draw.uniform(-90, 90))
         is_outage = now - minute in range(3, 9)

@@ -29,7 +29,8 @@ LOOKS: Final[tuple[Look, ...]] = (
 def add_sample(client: coordq.Client) -> dict[str, str]:
     """Fills the namespace, and returns the addresses of all pages by the name of their picture."""
     ids = sample.add_tasks(client)
-    flows, session_id = sample.add_flows(client), sample.add_agents(client)
+    flows = sample.add_flows(client)
+    session_id = sample.add_agents(client)
     sample.add_schedules(client)
     sample.add_plan_and_memory(client)
     sample.add_history(client)
@@ -92,7 +93,8 @@ def main() -> int:
         sample.running(client, "dashboard", "--port", "0") as server,
     ):
         assert server.stdout is not None
-        link, pages = server.stdout.readline().strip(), add_sample(client)
+        link = server.stdout.readline().strip()
+        pages = add_sample(client)
         if options.serve:
             input(f"{link}\nPress Enter to end.\n")
         elif options.all:

@@ -53,7 +53,8 @@ class AsyncConsensusGroup:
     """
 
     def __init__(self, runner: AsyncConsensusRunner, address: ScopeAddress) -> None:
-        self._runner, self._address = runner, address
+        self._runner = runner
+        self._address = address
 
     async def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
         return await self._runner.run(
@@ -110,11 +111,14 @@ class AsyncConsensusGroup:
         """
         check_name("election", name)
         whole("epoch_floor", epoch_floor, 0, arguments.NUMBER_MAX)
-        lease_s, timeout_s = arguments.lease_seconds(lease), arguments.wait_seconds(timeout)
-        shown, token = arguments.holder_name(holder), object()
+        lease_s = arguments.lease_seconds(lease)
+        timeout_s = arguments.wait_seconds(timeout)
+        shown = arguments.holder_name(holder)
+        token = object()
 
         def campaign(stores: StoreConnections) -> Coroutine[Any, Any, LeaderLease]:
-            scope, observer = stores.scope(self._address), stores.observer(self._address, name)
+            scope = stores.scope(self._address)
+            observer = stores.observer(self._address, name)
             election = Election(scope, name, holder=shown, lease_s=lease_s, observer=observer)
             return stores.campaign(token, election, epoch_floor, timeout_s)
 
@@ -307,7 +311,8 @@ class AsyncConsensusGroup:
     ) -> None:
         if not (new or old) or not all(isinstance(address, str) for address in (*new, *old)):
             raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
-        add, timeout_s = new[0] if new else None, arguments.request_seconds(timeout)
+        add = new[0] if new else None
+        timeout_s = arguments.request_seconds(timeout)
         await self._on_store(
             lambda store: store.change_voters(add=add, remove=old, timeout_s=timeout_s)
         )
@@ -368,7 +373,9 @@ class AsyncLeaderTerm:
     """The time in which one candidate leads. Made by `client.consensus.lead`."""
 
     def __init__(self, runner: AsyncConsensusRunner, token: object, lease: LeaderLease) -> None:
-        self._runner, self._token, self._lease = runner, token, lease
+        self._runner = runner
+        self._token = token
+        self._lease = lease
 
     @property
     def epoch(self) -> int:

@@ -173,7 +173,10 @@ class Election:
         lease_s: float,
         observer: LeaderObserver | None = None,
     ) -> None:
-        self._scope, self._name, self._holder, self._lease_s = scope, name, holder, lease_s
+        self._scope = scope
+        self._name = name
+        self._holder = holder
+        self._lease_s = lease_s
         self._observer = observer or LeaderObserver(name)
         self._key = self._observer.key
         self._id = os.urandom(12).hex()
@@ -221,7 +224,8 @@ class Election:
                 won, register = await scope().write(self._key, self._record(epoch), seen.version)
                 lease = LeaderLease(epoch, valid_until(now, self._lease_s))
                 if won and lease.remaining_s > self._lease_s / RENEWALS_PER_LEASE:
-                    self._lease, self._late_wins = lease, 0
+                    self._lease = lease
+                    self._late_wins = 0
                     self._renewal.start(self._keep_renewing(lease, seen.version + 1))
                     return lease
                 if won and await self._give_way_if_too_slow(deadline):

@@ -67,12 +67,14 @@ class MajorityGuard:
                 await self._learn_voters(binding.url)
             return
         try:
-            store_id, reached = await self._fleet.read_id(), True
+            store_id = await self._fleet.read_id()
+            reached = True
         except CoordqError as error:
             if error.code not in {"no-majority", "store-replaced"}:  # such as a wrong password
                 self._log_once(f"the consensus store refuses: {error}")
                 return
-            store_id, reached = binding.store_id, False
+            store_id = binding.store_id
+            reached = False
         call = report_majority(shard, store_id, reached=reached, by=self._name)
         if await self._engine.run(call):
             self._log_once(f"the fleet is read-only: no majority of {self._known_url} answers")

@@ -44,7 +44,9 @@ class RegisterScope:
     """Reads and writes below a prefix; `timeout_s` limits each request."""
 
     def __init__(self, store: ConsensusStoreProtocol, prefix: str, timeout_s: float = 10.0) -> None:
-        self.store, self.prefix, self.timeout_s = store, prefix, timeout_s
+        self.store = store
+        self.prefix = prefix
+        self.timeout_s = timeout_s
 
     def below(self, prefix: str) -> RegisterScope:
         """Returns a part of this scope."""
@@ -92,7 +94,8 @@ class ConflictRetries:
     """Limits and spreads the attempts of a writer that loses against others."""
 
     def __init__(self, name: str, timeout_s: float) -> None:
-        self._name, self._timeout_s = name, timeout_s
+        self._name = name
+        self._timeout_s = timeout_s
         self._began = clock.monotonic()
         self.count = 0
 

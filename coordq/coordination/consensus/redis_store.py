@@ -138,7 +138,8 @@ class RedisStore:
         return [key.decode(errors="replace") for key in found]
 
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
-        shown, began = self._address.shown, clock.monotonic()
+        shown = self._address.shown
+        began = clock.monotonic()
         try:
             await self.read("", timeout_s=timeout_s)
         except NoMajority:

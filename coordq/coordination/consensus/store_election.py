@@ -103,7 +103,9 @@ class StoreElection(LeaderElection):
 
     async def _measure_usage(self) -> None:
         """Each supervisor measures, since a full etcd elects nobody. The leader also warns."""
-        usage, measure_at, warn_at = None, 0.0, 0.0
+        usage = None
+        measure_at = 0.0
+        warn_at = 0.0
         while True:
             if (now := clock.monotonic()) >= measure_at:
                 measure_at = now + USAGE_EVERY_S
@@ -148,7 +150,8 @@ class StoreElection(LeaderElection):
 
     async def _register(self) -> list[ShardEpoch]:
         """Returns the shards that answer; none unless shard 0 does."""
-        candidate, shards = self._candidate_now(), range(self._engine.shards)
+        candidate = self._candidate_now()
+        shards = range(self._engine.shards)
         found = await asyncio.gather(*(self._ask(register_candidate(n, candidate)) for n in shards))
         return [shard for shard in found if shard] if found[0] else []
 
@@ -179,7 +182,8 @@ class StoreElection(LeaderElection):
     # -- as the leader -------------------------------------------------------------------------
 
     async def _lead_with(self, lease: LeaderLease) -> None:
-        name, settings = self._candidate.name, self._candidate.settings
+        name = self._candidate.name
+        settings = self._candidate.settings
         term = LeadershipTerm(self._engine, name=name, epoch=lease.epoch, store=self._fleet)
         self.leader = Leader(name, lease.epoch, self._candidate.lease_ms, clock.now_ms(), settings)
         confirmed = [asyncio.Event() for _ in range(term.shards)]

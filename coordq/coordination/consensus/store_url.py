@@ -117,7 +117,8 @@ def _normalize(text: str) -> str | None:
     match = _ADDRESS.fullmatch(text.strip().lower())
     if match is None:
         return None
-    host, port = match[1], int(match[2] or DEFAULT_PORT)
+    host = match[1]
+    port = int(match[2] or DEFAULT_PORT)
     try:
         if host.startswith("["):
             host = f"[{ipaddress.IPv6Address(host[1:-1])}]"

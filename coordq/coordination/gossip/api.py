@@ -79,7 +79,8 @@ class AsyncGossipAPI:
         Raises:
             InvalidOption: A time is not valid (`invalid-time`).
         """
-        timeout_s, member = arguments.timeout("timeout", timeout), self._member.joined
+        timeout_s = arguments.timeout("timeout", timeout)
+        member = self._member.joined
         subscription = None if member is None else member.node.subscribe()
         return self._read(subscription, math.inf if timeout_s is None else timeout_s)
 

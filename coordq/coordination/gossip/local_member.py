@@ -133,7 +133,8 @@ class LocalMember:
             far = [one.address for one in member.members() if not one.address.startswith(LOOPBACK)]
             if far:  # from loopback it would reach no other machine, and accuse their members
                 member.close()
-                member, seeds = cls._join_any(namespace, far), far
+                member = cls._join_any(namespace, far)
+                seeds = far
         if member is None:
             raise GossipUnreachable(
                 f"No gossip member answers at {join_names(list(seeds))}. Check that they run, that "
@@ -145,14 +146,16 @@ class LocalMember:
     def _on_joined(self, seeds: Sequence[str], find_seeds: FindSeeds | None) -> None:
         busy_s = len(self.members()) / PASSED_ON_PER_S
         self._may_broadcast_at = clock.monotonic() + SPREAD_S + busy_s
-        self._seeds, self._find_seeds = tuple(seeds), find_seeds
+        self._seeds = tuple(seeds)
+        self._find_seeds = find_seeds
 
     @classmethod
     def _join_any(cls, namespace: str, addresses: Sequence[str]) -> Self | None:
         for first, end in pairwise(SEED_ROUNDS):
             hosts = {address: local_host_towards(address) for address in addresses[first:end]}
             for host in dict.fromkeys(filter(None, hosts.values())):
-                name, bind = f"client.{os.getpid()}-{secrets.token_hex(4)}", f"{host}:0"
+                name = f"client.{os.getpid()}-{secrets.token_hex(4)}"
+                bind = f"{host}:0"
                 member = cls(name, namespace=namespace, bind=bind, metadata={"kind": "client"})
                 member.node.join([address for address in hosts if hosts[address] == host])
                 if len(member.members()) > 1:  # also if it timed out waiting for another seed

@@ -16,7 +16,8 @@ from coordq.engine.call import chunks
 
 async def find_seeds(engine: AsyncEngine, *, limit: int = 1000) -> dict[str, str]:
     """Gossip addresses by name, of the `limit` supervisors and workers that Redis heard last."""
-    root, found = keys.root(engine.namespace, 0), {}
+    root = keys.root(engine.namespace, 0)
+    found = {}
     for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):
         listed = await engine.execute(0, "ZREVRANGE", index(root), 0, limit - 1)
         for names in chunks([name.decode(errors="replace") for name in listed], 100):

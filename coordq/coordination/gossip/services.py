@@ -40,7 +40,9 @@ class ProcessMember(ProcessGossip):
     def __init__(
         self, chosen: WorkerSettings | SupervisorSettings, *, name: str, kind: str
     ) -> None:
-        self._chosen, self._name, self._kind = chosen, name, kind
+        self._chosen = chosen
+        self._name = name
+        self._kind = kind
         self._member: LocalMember | None = None
         self._subscription: GossipSubscription | None = None
         self._tasks = BackgroundTasks()
@@ -65,7 +67,8 @@ class ProcessMember(ProcessGossip):
             await asyncio.to_thread(member.close)
 
     def _start(self, namespace: str) -> LocalMember:
-        bind, advertise = self._chosen.gossip, self._chosen.gossip_advertise
+        bind = self._chosen.gossip
+        advertise = self._chosen.gossip_advertise
         metadata = {"kind": self._kind, "zone": self._chosen.zone or socket.gethostname()}
         member = LocalMember(
             self._name, namespace=namespace, bind=bind, advertise=advertise, metadata=metadata
@@ -106,7 +109,8 @@ async def _refresh_seeds(member: LocalMember, engine: AsyncEngine, given: tuple[
 
 async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus]) -> None:
     sent: dict[str, str | None] = {}
-    load, load_due = None, 0.0
+    load = None
+    load_due = 0.0
     while True:
         status = read_status()
         if status.load is not None and clock.monotonic() >= load_due:

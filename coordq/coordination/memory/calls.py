@@ -150,7 +150,8 @@ def import_entry(entry: MemoryEntry, known: str = "keep") -> Call[AddedEntry | s
 
 
 def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
-    reason, detail = reply[0], reply[-1].decode()
+    reason = reply[0]
+    detail = reply[-1].decode()
     if reason == b"missing":
         return not_found(entry_id)
     if reason == b"superseded":

@@ -36,7 +36,8 @@ class MemoryEraser:
     """Carries out `client.memory.forget` and `forget_scope`, and raises their errors."""
 
     def __init__(self, engine: AsyncEngine, cold: ColdTier) -> None:
-        self._engine, self._cold = engine, cold
+        self._engine = engine
+        self._cold = cold
 
     async def forget_task(self, task_id: str) -> bool:
         """Removes the outcome of a task from past work. Returns whether it was there."""
@@ -61,12 +62,14 @@ class MemoryEraser:
         """Forgets the entries that Redis knows, and then the rows that are left in the store."""
         key = memory_keys.memory_known(keys.root(self._engine.namespace, calls.SHARD))
         states = await scan_pairs(self._engine, calls.SHARD, "HSCAN", key)
-        where, after = RowFilter(namespace=namespace, scopes=(scope,), with_hidden=True), ""
+        where = RowFilter(namespace=namespace, scopes=(scope,), with_hidden=True)
+        after = ""
         if ids := await self._cold.blocking(_with_earlier_versions, states, where):
             await self.forget_entries(ids)
         while rows := await self._cold.page(after, calls.PAGE, where):
             await self.forget_entries([row.id for row in rows])
-            ids, after = ids + [row.id for row in rows], rows[-1].id
+            ids = ids + [row.id for row in rows]
+            after = rows[-1].id
         return len(set(ids))
 
     async def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
@@ -78,9 +81,11 @@ class MemoryEraser:
         try:
             result, confirmed = await self._engine.run(replicated(call, lambda one, ok: (one, ok)))
         except NotReplicated:
-            result, confirmed = await self._engine.run(call), not needs_replica
+            result = await self._engine.run(call)
+            confirmed = not needs_replica
         except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
-            result, confirmed = await self._engine.run(call), True
+            result = await self._engine.run(call)
+            confirmed = True
         if not confirmed:
             raise NotReplicated(
                 f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so "
@@ -97,7 +102,8 @@ class MemoryEraser:
         data: Mapping[str, object] = {}
         with suppress_errors("memory-entry-not-found", *STORE_ERRORS):  # it works without the store
             data = (await self._cold.get(entry_id)).data
-        task_id, version = str(data.get("task_id")), data.get("version")
+        task_id = str(data.get("task_id"))
+        version = data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
             await self._engine.run(forget_summary(task_id, version))
 

@@ -78,7 +78,8 @@ def read_consensus(entry: MemoryEntry) -> ConsensusRecord:
         stored = counts.get(side, data.get(f"votes_{side}"))
         return stored if is_whole(stored, 0, COUNT_MAX) else 0
 
-    decision, rationale = str(data.get("decision", entry.content)), str(data.get("rationale", ""))
+    decision = str(data.get("decision", entry.content))
+    rationale = str(data.get("rationale", ""))
     return ConsensusRecord(entry, decision, rationale, votes, count("for"), count("against"))
 
 
@@ -90,7 +91,8 @@ def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
             is_whole(count, 0, COUNT_MAX) for count in votes.values()
         ):
             raise _invalid("votes", votes, "give counts like {'for': 3, 'against': 1}, or a list")
-        agreeing, against = votes.get("for", 0), votes.get("against", 0)
+        agreeing = votes.get("for", 0)
+        against = votes.get("against", 0)
     else:
         listed = sorted(map(_check_vote, one_or_many(votes)), key=lambda vote: vote.agent)
         for vote, following in pairwise(listed):

@@ -37,7 +37,8 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
         replica = new_replica("reader", stored.snapshot)
         replica.merge(stored.deltas)
         items: dict[str, Any] = {}
-        statuses, size = Counter[str](), 0
+        statuses = Counter[str]()
+        size = 0
         for item in replica.plan:
             statuses[item.status] += 1
             if size < ITEMS_BYTES_MAX:
@@ -70,7 +71,8 @@ async def prune_plan_entries(engine: AsyncEngine, entry: MemoryEntry) -> None:
     status = await engine.run(tier_status())
     room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
     new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
-    args, surplus = (new, KEPT_PER_PLAN, KEPT_MAX, room), list[bytes]()
+    args = (new, KEPT_PER_PLAN, KEPT_MAX, room)
+    surplus = list[bytes]()
     while surplus := await engine.run(
         Call("plans/record_snapshot", SHARD, (*args, *surplus), list)
     ):

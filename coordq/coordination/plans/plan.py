@@ -33,8 +33,11 @@ class AsyncPlan(AsyncPlanTasks):
     def __init__(self, client: Any, plans: OpenPlans, replicator: Replicator) -> None:
         PlanView.__init__(self, replicator.replica)
         AsyncAPIBase.__init__(self, client.engine)
-        self._client, self._plans, self._replicator = client, plans, replicator
-        self.name, self.me = replicator.name, replicator.steps.me
+        self._client = client
+        self._plans = plans
+        self._replicator = replicator
+        self.name = replicator.name
+        self.me = replicator.steps.me
 
     @property
     def unsent(self) -> int:
@@ -115,7 +118,8 @@ class AsyncPlan(AsyncPlanTasks):
             CoordqError: The errors of `sync`. The plan is closed anyway, and the unsent edits are
                 lost.
         """
-        one, plans = self._replicator, self._plans
+        one = self._replicator
+        plans = self._plans
         if not (one.is_closed or one.is_inherited):
             await result_of(plans.thread.submit(lambda: plans.close_plan(one)))
 

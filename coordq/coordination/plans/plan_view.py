@@ -58,7 +58,8 @@ class PlanView:
             CoordqError: The errors of `PlanItem.update` and `remove`. Nothing is changed then.
         """
         with self._replica.lock:
-            generation, writes = self._replica.generation, list[FieldWrite]()
+            generation = self._replica.generation
+            writes = list[FieldWrite]()
             for item, values in items.items():
                 state = generation.item(check_name("item", item))
                 if values is None:

@@ -103,7 +103,8 @@ class _PlanForecast:
     """The expected end of each item that is not done, and what keeps the others from having one."""
 
     def __init__(self, items: Mapping[str, ItemForecast], now_ms: int) -> None:
-        self._items, self._now_ms = items, now_ms
+        self._items = items
+        self._now_ms = now_ms
         self._done = {key for key, one in items.items() if one.status == "done"}
         self._before = {
             key: [other for other in one.after if other not in self._done]

@@ -33,7 +33,9 @@ class StateHandle:
     """Refers to an item or shared value by name, so it stays valid across trims."""
 
     def __init__(self, replica: Replica, name: str, field: str = "") -> None:
-        self._replica, self._name, self._field = replica, name, field
+        self._replica = replica
+        self._name = name
+        self._field = field
 
     @contextmanager
     def _state(self, *, to_edit: bool = False) -> Iterator[ItemState]:

@@ -95,7 +95,8 @@ class SimilarTitles:
         return self.titles[item].write.at_ms, item
 
     def _hint(self, item: str, other: str) -> PlanConflict:
-        new, old = self.titles[item].write, self.titles[other].write
+        new = self.titles[item].write
+        old = self.titles[other].write
         sides = old.write.value, new.write.value, old.by, new.by
         hint_id = hash_of("similar", sorted((item, other)))
         return PlanConflict(hint_id, "similar", item, "title", *sides, new.at_ms, other)

@@ -210,7 +210,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         self, result: Any, request: VerdictRequest, task_id: str | None
     ) -> Verdict:
         """Returns the verdict in a result, or raises InvalidInput."""
-        result, group = await blobs.load_value(self._engine, result), request.quorum.group
+        result = await blobs.load_value(self._engine, result)
+        group = request.quorum.group
         with suppress_errors("invalid-certificate"):  # the list may have just changed
             return request.verify(result, task_id, await self.trusted_list(group))
         return request.verify(result, task_id, await self.trusted_list(group, fresh=True))

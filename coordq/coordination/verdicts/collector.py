@@ -141,7 +141,8 @@ class VerdictCollector:
 
     async def _wait_for_end(self, ctx: Context, collected: _CollectedDecision) -> bool:
         """Repeats the request until it is decided or expired. Returns False for a new list."""
-        tally, pause_s = collected.tally, REPEAT_S
+        tally = collected.tally
+        pause_s = REPEAT_S
         decision = tally.decision
         while (left_ms := decision.expires_at_ms - clock.redis_now_ms()) > 0:
             self._sender.send(OPEN, decision.encode())

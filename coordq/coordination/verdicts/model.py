@@ -304,11 +304,13 @@ def is_answer(value: bytes | None) -> bool:
 
 def to_dissent_views(dissent: tuple[Dissent, ...]) -> tuple[DissentView, ...]:
     """Returns dissent in a bounded form, so that no liar can make a verdict impossible to store."""
-    room, views = DISSENT_BYTES_MAX, []
+    room = DISSENT_BYTES_MAX
+    views = []
     for one in dissent[:DISSENTS_MAX]:
         value = None
         if one.value is not None and len(one.value) <= room and is_answer(one.value):
-            value, room = read_json(one.value), room - len(one.value)
+            value = read_json(one.value)
+            room = room - len(one.value)
         views.append(DissentView(one.judge, one.kind, one.view, value))
     return tuple(views)
 

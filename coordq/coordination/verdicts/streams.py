@@ -163,7 +163,8 @@ class JudgeStreams:
     ) -> Iterator[tuple[str, bytes, bytes]]:
         for entry_id, fields in entries:
             position.last_id = entry_id
-            count, size = len(fields) // 2, sum(map(len, fields))
+            count = len(fields) // 2
+            size = sum(map(len, fields))
             if position.sender == WORKERS:
                 self._allow(count * ALLOWANCE_PER_REQUEST)
             elif count > ENTRY_MESSAGES or size > ENTRY_BYTES_MAX:
@@ -218,7 +219,8 @@ def _entries(messages: Sequence[tuple[bytes, bytes]]) -> Iterator[list[bytes]]:
         size += len(message)
         if size >= ENTRY_BYTES or len(fields) == 2 * ENTRY_MESSAGES:
             yield fields
-            fields, size = [], 0
+            fields = []
+            size = 0
     if fields:
         yield fields
 
@@ -243,7 +245,8 @@ class BatchSender:
         while True:
             await self._has_messages.wait()
             self._has_messages.clear()
-            batch, self._waiting = list(self._waiting), {}
+            batch = list(self._waiting)
+            self._waiting = {}
             if before_sending is not None:
                 await before_sending()
             try:

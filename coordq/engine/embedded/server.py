@@ -90,7 +90,8 @@ class ServerHandle:
         with self._lock:
             old = self._descriptor
             self._descriptor = weakref.finalize(self, os.close, running.clients)
-            self.socket, self.pid = running.socket, running.pid
+            self.socket = running.socket
+            self.pid = running.pid
         if old is not None:
             old()
 

@@ -322,7 +322,8 @@ class AsyncAgentsAPI(AsyncAPIBase):
         )
         task = query.task if similar_to == "" else check_name("task", similar_to)
         await update_directory(self._engine, self.directory)
-        views, experience = self.directory.find_all(query), {}
+        views = self.directory.find_all(query)
+        experience = {}
         if task and views:
             experience = await self._records.experience(self.directory, task)
         while True:

@@ -152,7 +152,8 @@ def resolve_stand_ins(stand_ins: Mapping[str, StandIn]) -> dict[str, str]:
     """The agent that acts for each, also when its stand-in has a stand-in itself."""
     found: dict[str, str] = {}
     for name, one in stand_ins.items():
-        stand_in, visited = one.by, {name}
+        stand_in = one.by
+        visited = {name}
         while stand_in in stand_ins and stand_in not in visited:
             visited.add(stand_in)
             stand_in = stand_ins[stand_in].by

@@ -27,7 +27,9 @@ from coordq.work.worker import agent_stats
 
 MAX_AGE_S: Final = 2.0
 """Infos of workers are read again after this time, since they do not change more often."""
-SERVING, OUTSIDE, AWAY = "hosted", "external", "offline"
+SERVING = "hosted"
+OUTSIDE = "external"
+AWAY = "offline"
 STATES: Final = (SERVING, OUTSIDE, AWAY)
 ALL_STATES: Final = frozenset(STATES)
 ONLINE: Final = frozenset((SERVING, OUTSIDE))
@@ -158,13 +160,15 @@ class _Snapshot:
 
     def row(self, name: str) -> _Row:
         """The row of one agent."""
-        registered, live = self.registered.get(name), self.live.get(name)
+        registered = self.registered.get(name)
+        live = self.live.get(name)
         if registered is None:
             assert live is not None, "only names from `known` and `live` are requested"
             profile = unregistered_profile(live.profile_info)
             words = _all_words(name, profile)
         else:
-            profile, words = registered.profile, registered.words
+            profile = registered.profile
+            words = registered.words
         zones: Collection[str] = (profile.zone,) if profile.zone else live.zones if live else ()
         if live is not None and live.workers:
             own = live.running / profile.max_concurrency if profile.max_concurrency else 0.0
@@ -262,7 +266,8 @@ class Directory:
 
     def find(self, query: AgentQuery, limit: int | None = None) -> list[AgentView]:
         """Matching agents: most matching words first, then online ones, then the least busy."""
-        snapshot, words = self._snapshot, _words(query.text)
+        snapshot = self._snapshot
+        words = _words(query.text)
         ranked = [
             (-len(words & row.words), row.state == AWAY, row.load, row.name)
             for row in _fitting(snapshot, query, words)
@@ -294,7 +299,9 @@ def _fits(row: _Row, query: AgentQuery) -> bool:
 
 
 def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
-    name, profile, live = row.name, row.profile, snapshot.live.get(row.name) or AgentHosting({})
+    name = row.name
+    profile = row.profile
+    live = snapshot.live.get(row.name) or AgentHosting({})
     entry = snapshot.registered.get(name)
     done = most_runs(
         snapshot.totals.get(name, NO_RUNS), AgentTotals(live.succeeded, live.failed, live.worked_ms)
@@ -388,11 +395,10 @@ def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
     live: dict[str, AgentHosting] = {}
     for info in map(parse_object, infos):
         counts = agent_stats.counts(info)
-        accepts_work, worker = info.get("state") != "draining", str(info.get("worker"))
-        slots, busy = (
-            agent_stats.whole_or_zero(info.get("slots")),
-            agent_stats.whole_or_zero(info.get("running")),
-        )
+        accepts_work = info.get("state") != "draining"
+        worker = str(info.get("worker"))
+        slots = agent_stats.whole_or_zero(info.get("slots"))
+        busy = agent_stats.whole_or_zero(info.get("running"))
         zone = info.get("zone") or info.get("host")
         for name, profile in agent_stats.agent_infos(info).items():
             one = live.get(name)

@@ -89,7 +89,8 @@ class PingRound:
         return tuple(self._of(view) for view in agents)
 
     def _of(self, view: AgentView) -> AgentPing:
-        times, silent = [], []
+        times = []
+        silent = []
         for name in view.workers:
             worker = self._workers.get(name)
             if worker is None or worker.children is None:

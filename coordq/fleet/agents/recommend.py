@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 UNKNOWN_SPEED: Final = 0.5
 HALF_OPEN_FACTOR: Final = 0.5
-CLOSED, HALF_OPEN, OPEN = "closed", "half-open", "open"
+CLOSED = "closed"
+HALF_OPEN = "half-open"
+OPEN = "open"
 
 Breakers = Mapping[str, str]
 """The state of the circuit breaker by agent: closed (default), half-open or open."""
@@ -78,7 +80,8 @@ def recommend(
     experience: Mapping[str, Experience] | None = None,
 ) -> list[Recommendation]:
     """The agents with the highest scores, best first; ties by name."""
-    state, similar = breakers or {}, experience or {}
+    state = breakers or {}
+    similar = experience or {}
     available = [view for view in views if state.get(view.name, CLOSED) != OPEN] if state else views
     fastest = min((_mean_ms(view) for view in available if view.worked_ms), default=0.0)
     ranked = []
@@ -132,7 +135,8 @@ def _reasons(
 
 
 def _match(view: AgentView, preferred: frozenset[str]) -> str:
-    has, lacks = sorted(preferred & view.capabilities), sorted(preferred - view.capabilities)
+    has = sorted(preferred & view.capabilities)
+    lacks = sorted(preferred - view.capabilities)
     parts = [f"has {', '.join(has)}"] if has else []
     return " and ".join(parts + ([f"lacks {', '.join(lacks)}"] if lacks else []))
 

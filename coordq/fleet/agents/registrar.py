@@ -73,7 +73,8 @@ class AgentRegistrar:
 def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, AgentProfile]]:
     """Names and profiles; an invalid one is reduced, because it must not stop the worker."""
     for profile in profiles:
-        name, rest = str(profile["name"]), {k: v for k, v in profile.items() if k != "name"}
+        name = str(profile["name"])
+        rest = {k: v for k, v in profile.items() if k != "name"}
         try:
             yield name, make_profile(name, **rest)
         except InvalidInput as error:

@@ -49,7 +49,8 @@ class BreakerSnapshot:
         """
         now = monotonic()
         if cache_invalidation.BREAKERS.changed_since(self._cleared_s):
-            self._read_s, self._cleared_s = {}, now
+            self._read_s = {}
+            self._cleared_s = now
         kept_off = [name for name, state in self.states.copy().items() if state != CLOSED]
         return [
             name
@@ -61,11 +62,13 @@ class BreakerSnapshot:
         """Reads the states of some agents' breakers."""
         from coordq.fleet.breakers.api import read_states
 
-        names, began_s = list(agents)[:AGENTS_MAX], monotonic()
+        names = list(agents)[:AGENTS_MAX]
+        began_s = monotonic()
         found = await read_states(self._engine, [breaker_subject(n) for n in names])
         now = float("-inf") if cache_invalidation.BREAKERS.changed_since(began_s) else monotonic()
         if len(self.states) > 2 * AGENTS_MAX:
-            self.states, self._read_s = {}, {}
+            self.states = {}
+            self._read_s = {}
         for name in names:
             self.states[name] = found.get(breaker_subject(name), CLOSED)
             self._read_s[name] = now
@@ -100,7 +103,8 @@ class CandidatePool:
             self._views = {view.name: view for view in self._directory.find_all(self._asked)}
             self._seen_s = now_s
         while True:
-            views, states = self._views, self._breakers.states
+            views = self._views
+            states = self._breakers.states
             name = self.balancer.pick([_candidate(view, states) for view in views.values()])
             try:
                 stale = self._breakers.stale([] if name is None else [name])
@@ -151,13 +155,16 @@ async def ping_agents(engine: AsyncEngine, timeout: float) -> tuple[AgentPing, .
         )
     await update_directory(engine, directory, afresh=True)
     views = sorted(directory.find(AgentQuery(states=ALL_STATES)), key=lambda view: view.name)
-    root, ping_id, pings = keys.root(engine.namespace, 0), secrets.token_hex(8), PingRound()
+    root = keys.root(engine.namespace, 0)
+    ping_id = secrets.token_hex(8)
+    pings = PingRound()
     for worker in sorted({name for view in views for name in view.workers}):
         pings.add_worker(worker, monotonic())
         inbox = keys.inbox(root, worker)
         await engine.execute(0, "RPUSH", inbox, json.dumps({"do": "ping", "id": ping_id}))
         await engine.execute(0, "EXPIRE", inbox, ping.PING_TTL_S)
-    deadline, answers = monotonic() + timeout, keys.inbox(root, reply_inbox_name(ping_id))
+    deadline = monotonic() + timeout
+    answers = keys.inbox(root, reply_inbox_name(ping_id))
     while not pings.complete and (left_s := deadline - monotonic()) > 0:
         block_s = max(0.01, left_s)
         reply: Any = await engine.execute(0, "BLPOP", answers, f"{block_s:.3f}", timeout_s=block_s)

@@ -65,7 +65,8 @@ async def read_records(engine: AsyncEngine, directory: Directory) -> list[TrackR
         newest = (event for entry in page for event in read_entry(shard, entry))
         events += reversed(list(islice(newest, RECENT_EVENTS // engine.shards)))
     events.sort(key=lambda event: event.ms)
-    runs, agents = OpenRuns(), AgentResolver(directory)
+    runs = OpenRuns()
+    agents = AgentResolver(directory)
     return count_runs((one, agents.agent_of(runs.worker_of(one), one.name)) for one in events)
 
 

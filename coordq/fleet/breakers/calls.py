@@ -161,7 +161,8 @@ def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[boo
     Raises InvalidOption, InvalidInput (invalid-name).
     """
     check_choice("state", state, OVERRIDES)
-    by, reason = check_is_text("by", by), check_is_text("reason", reason)
+    by = check_is_text("by", by)
+    reason = check_is_text("reason", reason)
     args = (check_subject(subject), state, one_line(by) or "-", one_line(reason))
     return Call("breakers/override", 0, args, lambda reply: reply == 1)
 

@@ -89,7 +89,8 @@ class LocalBreakerState:
 
     def update(self, reply: BreakerReply, now_s: float) -> None:
         """Take over the reply to a report."""
-        self.reply, self.updated_s = reply, now_s
+        self.reply = reply
+        self.updated_s = now_s
         self.check_again_s = now_s + reply.wait_ms / 1000
 
     def admit(self, reply: BreakerReply, now_s: float) -> str:

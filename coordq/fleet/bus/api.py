@@ -246,7 +246,8 @@ class AsyncBusAPI(AsyncAPIBase):
                 (`message-not-found`).
             InvalidInput: `message_id` is not an id (`invalid-message`).
         """
-        deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
+        deadline = monotonic() + (arguments.timeout("wait", wait) or 0)
+        pause_s = 0.005
         report = await self._delivery(message_id)
         if wait and not report.ended:
             with waiting(), blocking_call_hook.get()():

@@ -28,7 +28,8 @@ class CycleDetector:
         self._engine = engine
         claims = current_claims.get()
         self._claim = claims[0] if len(claims) == 1 else None
-        self._id, self._kind = new_id(0), kind
+        self._id = new_id(0)
+        self._kind = kind
         self._began = monotonic()
         self._since_ms = 0
 
@@ -47,9 +48,12 @@ class CycleDetector:
         if claim is None or not needs:
             return
         if hasattr(claim, "message"):
-            agent, run, holds = claim.listener.agent.name, claim.key, claim.holds()
+            agent = claim.listener.agent.name
+            run = claim.key
+            holds = claim.holds()
         else:
-            agent, run = f"task {claim.spec.name}", claim.id
+            agent = f"task {claim.spec.name}"
+            run = claim.id
             holds = [HeldResource(name) for name in (claim.id, claim.spec.flow) if name]
         if not holds:
             return

@@ -31,7 +31,8 @@ class AsyncDelivery:
         ack: Callable[[EntryAck], Awaitable[None]],
         prefetched: PrefetchedMessage,
     ) -> None:
-        self._buffer, self._ack = buffer, ack
+        self._buffer = buffer
+        self._ack = ack
         self._prefetched = prefetched
         self._replies = 0
         self._nonce = ""

@@ -298,7 +298,8 @@ def read_message(
 ) -> Message:
     """Decode an entry of a stream. Raises ValueError if coordq did not write it."""
     if len(header) == _ONLY_ID and header[:6] == b'{"i":"' and header[28:] == b'"}':
-        id_, value = header[6:28].decode(), load(body)
+        id_ = header[6:28].decode()
+        value = load(body)
         return Message(
             id_, channel, value, "", "message", priority, "", "", "", 1, "", attempt, expires_ms
         )

@@ -46,10 +46,12 @@ async def delete_group(engine: AsyncEngine, name: str) -> None:
     for shard in range(engine.shards):
         known = await engine.run(consumer_group.unsubscribe(shard, name)) or known
     for shard in range(engine.shards if known else 0):
-        cursor, pages = "c0", 0
+        cursor = "c0"
+        pages = 0
         while cursor and pages < CLEANUP_PAGES_MAX:
             swept = await engine.run(cleanup(shard, cursor))
-            cursor, pages = swept.cursor, pages + 1
+            cursor = swept.cursor
+            pages = pages + 1
     if not known:
         raise _unknown(name)
 

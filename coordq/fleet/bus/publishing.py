@@ -102,7 +102,8 @@ def new_messages(
             fields = envelope | own[0] if own else envelope
             messages.append(new_message(shards, channel, body, fields))
             continue
-        channel, body = item[0], item[1]
+        channel = item[0]
+        body = item[1]
         shard = shard_by_channel.get(channel) if isinstance(channel, str) else None
         if shard is None:
             shard = shard_by_channel[channel] = shard_of_channel(_check_channel(channel), shards)
@@ -192,7 +193,8 @@ def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int,
         places, size = open_.get(shard, ([], 0))
         own = len(message.header) + len(message.body)
         if not places or len(places) == BATCH_MAX or size + own > BATCH_BYTES:
-            places, size = [], 0
+            places = []
+            size = 0
             done.append((shard, places))
         places.append(at)
         open_[shard] = places, size + own

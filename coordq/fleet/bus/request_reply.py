@@ -65,7 +65,10 @@ class ReplyCollector:
     """
 
     def __init__(self, ask: str, to: str, limit_s: float, *, parts: bool) -> None:
-        self._ask, self._to, self._limit_s, self._parts = ask, to, limit_s, parts
+        self._ask = ask
+        self._to = to
+        self._limit_s = limit_s
+        self._parts = parts
         self._group: str | None = None
         self._yielded: list[str] = []
         """A hash of each part that the caller has seen."""
@@ -102,7 +105,8 @@ class ReplyCollector:
     def _continues(self, reply: Reply) -> bool:
         """Whether the caller has seen exactly what this attempt has sent before."""
         bodies = self._attempts.setdefault(reply.delivery, [])
-        at, content = len(bodies), digest(reply.body)
+        at = len(bodies)
+        content = digest(reply.body)
         bodies.append(reply.body)
         if at < len(self._yielded):
             if content != self._yielded[at]:
@@ -118,7 +122,8 @@ class ReplyCollector:
         text = str(error.get("message") or reply.body)
         code = str(error.get("code"))
         if code not in PROPAGATED_ERRORS:
-            code, text = AskFailed.code, f"{reply.sender} answered with an error: {text}"
+            code = AskFailed.code
+            text = f"{reply.sender} answered with an error: {text}"
         return from_code(code, text, error=reply.body, by=reply.sender)
 
     def too_late(self) -> WaitTimeout:

@@ -177,7 +177,8 @@ class RoutedSend:
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
         with tracing.sending("publish", channel) as note:
-            shards, request = self._engine.shards, self.request
+            shards = self._engine.shards
+            request = self.request
             message = publishing.new_message(shards, channel, request.body, envelope)
             note([message])
             return (await publish_messages(self._engine, [message], request.policy))[0]

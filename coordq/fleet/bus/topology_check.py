@@ -32,7 +32,8 @@ def allowed(view: AccessView, channel: str, envelope: dict[str, Any]) -> dict[st
     """
     if not needs_topology_check(channel, envelope):
         return envelope
-    sender, receiver = envelope["sender"], channel[1:]
+    sender = envelope["sender"]
+    receiver = channel[1:]
     decision = view.can_send(sender, receiver)
     if not decision:
         raise Refused(

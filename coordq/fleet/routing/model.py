@@ -63,7 +63,8 @@ def checked_route(name: Any, given: Any) -> Route:
     for key in given:
         if key not in _KEYS:
             raise _invalid(name, f"{key!r} is not known; known here: {', '.join(_KEYS)}")
-    texts, threshold = _texts(name, given.get("texts")), given.get("threshold")
+    texts = _texts(name, given.get("texts"))
+    threshold = given.get("threshold")
     return Route(name, texts, None if threshold is None else check_threshold(threshold, name))
 
 

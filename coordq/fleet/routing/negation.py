@@ -93,7 +93,8 @@ def split_negated(text: str) -> NegatedText | None:
     if _NO_THANKS.fullmatch(whole) or _ALL_IS_WELL.fullmatch(whole):
         return NegatedText(text, "", rest_asks=False)
     unwanted: list[str] = []
-    rest, asks = [], False
+    rest = []
+    asks = False
     unquoted = _QUOTATION.sub(" ", text)
     for clause in _CLAUSE_END.split(unquoted if words(unquoted) else text):
         plain = _FILLER.sub("", _CONTRACTED_NOT.sub(r"\1 not", " ".join([*words(clause), ""])))

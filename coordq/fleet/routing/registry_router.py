@@ -55,8 +55,11 @@ class RegistryRouter:
             declared, embedder=embedder, threshold=threshold, fallback=fallback, caching=cache
         )
         with self._lock:
-            self.current, self._declared, self._agents = router, declared, agents
-            self._updated_s, self._seen = float("-inf"), None
+            self.current = router
+            self._declared = declared
+            self._agents = agents
+            self._updated_s = float("-inf")
+            self._seen = None
 
     @property
     def is_quick(self) -> bool:
@@ -87,7 +90,9 @@ class RegistryRouter:
             views = self.directory.find(AgentQuery(states=frozenset(ALL_STATES)))
             reachable = {view.name: view.version for view in views if _is_reachable(view)}
             with self._lock:
-                router, declared, seen = self.current, self._declared, self._seen
+                router = self.current
+                declared = self._declared
+                seen = self._seen
             now = (self.directory.revision, reachable)
             if now != seen:
                 phrases_by_agent = dict(_describe(view) for view in views if view.name in reachable)

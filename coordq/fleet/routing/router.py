@@ -189,7 +189,8 @@ class SemanticRouter:
                 replace(one, negated=scores.get(one.route, -1) >= one.score)
                 for one in self._nearest(vectors[1], among)
             ]
-            best, refused = wanted[0], unwanted[0]
+            best = wanted[0]
+            refused = unwanted[0]
             other_subject = best.route != refused.route and best.score > refused.score
             is_clear = best.near and best.score >= best.threshold + REST_MARGIN
             if is_clear and (text.rest_asks or other_subject):
@@ -210,7 +211,8 @@ class SemanticRouter:
         near = tuple(one.route for one in candidates if one.near)
         rule: Rule = "phrase" if matches else "nearest" if near else "none"
         if not near and self.fallback is not None:
-            near, rule = (self.fallback,), "fallback"
+            near = (self.fallback,)
+            rule = "fallback"
         return RouteDecision(
             route=near[0] if near else None,
             routes=near,
@@ -246,7 +248,8 @@ class SemanticRouter:
                 self._index.drop(name)
             for route in new:
                 self._index.put(route.name, route.texts, *vectors[route.name])
-            self._routes, self._phrases = dict(wanted), matches
+            self._routes = dict(wanted)
+            self._phrases = matches
             self._cache.clear()
             return True
 
@@ -256,7 +259,8 @@ class SemanticRouter:
         rest: Any = self._embed(phrases) if phrases else ()
         vectors = {}
         for route in routes:
-            own, rest = rest[: len(route.texts)], rest[len(route.texts) :]
+            own = rest[: len(route.texts)]
+            rest = rest[len(route.texts) :]
             center = None
             if isinstance(self.embedder, SentenceEncoder):
                 center = centroid(own, self._embed([" ".join(words(route.name))])[0])
@@ -284,7 +288,8 @@ def centroid(phrases: Matrix, name: Matrix) -> Matrix:
 
     So "billing" adds to what the route means, and "worker-3" hardly does.
     """
-    mean, name = normalize(normalize(phrases).sum(axis=0)), normalize(name)
+    mean = normalize(normalize(phrases).sum(axis=0))
+    name = normalize(name)
     return mean + max(0.0, float(mean @ name)) * name
 
 
@@ -342,7 +347,8 @@ class Index:
         held = owners >= 0
         np.maximum.at(best, owners[held], scores[held])
         if self._centroids:
-            numbers, slots = list(self._centroids), list(self._centroids.values())
+            numbers = list(self._centroids)
+            slots = list(self._centroids.values())
             mixed = CENTROID_SHARE * scores[slots] + (1 - CENTROID_SHARE) * best[numbers]
             best[numbers] = np.maximum(mixed, PHRASE_FLOOR * best[numbers]).round(DIGITS)
         if among is not None:

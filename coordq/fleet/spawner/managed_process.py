@@ -229,7 +229,8 @@ class LogRelay:
         found = os.read(self._fd, READ_MAX)
         *lines, self._incomplete = (self._incomplete + found).split(b"\n")
         if len(self._incomplete) > LINE_MAX:
-            lines, self._incomplete = [*lines, self._incomplete], b""
+            lines = [*lines, self._incomplete]
+            self._incomplete = b""
         if lines:
             _write([self._marked(line) for line in lines])
         return bool(found)

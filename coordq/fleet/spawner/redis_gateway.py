@@ -53,7 +53,8 @@ class RedisGateway:
 
     async def register(self) -> None:
         """Register the spawner. Raises Conflict if another one of this name is running."""
-        predecessor, waited_s = "", 0.0
+        predecessor = ""
+        waited_s = 0.0
         while (holder := await self._engine.run(self._register_call(predecessor))) is not None:
             if _is_dead(holder):
                 predecessor = str(holder.get("instance", ""))

@@ -250,7 +250,8 @@ class WorkerGroup:
             self._large_since = clock.monotonic()
         size = decide(load, rule)
         if size != self.wanted:
-            age, used = format_duration((load.backlog_age_s or 0) * 1000), load.utilisation
+            age = format_duration((load.backlog_age_s or 0) * 1000)
+            used = load.utilisation
             detail = f"{self.wanted} -> {size}: tasks wait {age}, {used:.0%} busy"
             _log.info("%s scales %s", self.name, detail)
             self._redis.record_event(self.name, "group-scaled", detail)

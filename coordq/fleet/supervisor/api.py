@@ -159,7 +159,8 @@ class AsyncFleetAPI(AsyncAPIBase):
         """
         if not isinstance(on, bool):
             raise InvalidOption(f"on={on!r}: say True or False.", option="on")
-        by, reason = check_is_text("by", by), check_is_text("reason", reason)
+        by = check_is_text("by", by)
+        reason = check_is_text("reason", reason)
         # first the leader has to know that it must not do otherwise
         await self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
         changed = False

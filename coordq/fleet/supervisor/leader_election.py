@@ -122,7 +122,8 @@ class LeaderElection:
         except (CoordqError, TimeoutError) as error:
             self._outage.failed(error)
             return None
-        self._answered_at, self.problem = clock.monotonic(), ""
+        self._answered_at = clock.monotonic()
+        self.problem = ""
         self._outage.answered()
         if not reply.is_leader:
             self._min_epoch = max(self._min_epoch, reply.leader.epoch)
@@ -215,7 +216,8 @@ class LeaderElection:
             if reply is None:
                 pause_s = min(RETRY_S, self._lease_s / 10)
             elif reply.is_leader and reply.leader.epoch == term.epoch:
-                self.leader, confirmed_at = reply.leader, asked_at
+                self.leader = reply.leader
+                confirmed_at = asked_at
                 pause_s = self._lease_s / RENEWALS
             else:
                 leader = reply.leader

@@ -98,7 +98,8 @@ def percentile_ms(counts: Sequence[float], percent: float) -> float | None:
     total = sum(counts)
     if total <= 0:
         return None
-    wanted, passed = total * percent / 100, 0.0
+    wanted = total * percent / 100
+    passed = 0.0
     for at, amount in enumerate(counts):
         if amount and passed + amount >= wanted:
             low, high = (1 << at) >> 1, 1 << at  # the first holds 0 only
@@ -192,7 +193,8 @@ class RateMeter:
         return {**rates, "ended_s": one.rate(*ENDINGS)}
 
     def _worker_facts(self, name: str) -> dict[str, Any]:
-        one, info = self._workers[name], self._last_workers[name]
+        one = self._workers[name]
+        info = self._last_workers[name]
         return {
             "ended_s": one.rate("succeeded", "failed"),
             "busy": _whole(info.get("running")),
@@ -205,7 +207,8 @@ class RateMeter:
 
 
 def _agent_facts(one: DecayingSum) -> dict[str, Any]:
-    succeeded, failed = one.sums.get("succeeded", 0.0), one.sums.get("failed", 0.0)
+    succeeded = one.sums.get("succeeded", 0.0)
+    failed = one.sums.get("failed", 0.0)
     return {
         "ended_s": one.rate("succeeded", "failed"),
         "success_percent": agent_stats.success_percent(succeeded, failed),
@@ -278,7 +281,8 @@ def _agent_growth(
 
 
 def _list_growth(now: Any, before: Any) -> list[float]:
-    new, old = _histogram(now), _histogram(before)
+    new = _histogram(now)
+    old = _histogram(before)
     old += [0] * (len(new) - len(old))
     return [float(max(0, a - b)) for a, b in zip(new, old, strict=False)]
 

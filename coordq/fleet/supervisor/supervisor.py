@@ -156,7 +156,8 @@ class Supervisor:
         """The answer to health checks. A stand-by is as ready as a leader: it can take over."""
         election = self._election
         silent_s = election.silent_s()
-        term, leader = election.term, election.leader
+        term = election.term
+        leader = election.leader
         return {
             "healthy": True,
             "ready": silent_s <= 3 * self._settings.lease_s and not election.problem,

@@ -48,7 +48,8 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     named_members = [check_name("agent", one) for one in members]
     if kind == AUTO:
         return _adaptive(named_members, given)
-    fanout, size = given.pop("fanout", None), given.pop("group_size", None)
+    fanout = given.pop("fanout", None)
+    size = given.pop("group_size", None)
     facts: dict[str, Any] = {"kind": kind, **given}
     facts["members"] = named_members or read_topology({**facts, "members": []}).named_agents()
     names: list[str] = facts["members"]

@@ -77,7 +77,8 @@ def update_members(
     members: Sequence[str], left: Collection[str], joined: Sequence[str]
 ) -> list[str]:
     """The new members: new agents, and then the last ones, replace those that left."""
-    kept, waiting = list(members), list(joined)
+    kept = list(members)
+    waiting = list(joined)
     for at in range(len(kept) - 1, -1, -1):
         if kept[at] not in left:
             continue

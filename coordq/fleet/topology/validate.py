@@ -185,7 +185,8 @@ def connected_components(graph: Graph) -> Iterator[set[str]]:
     seen: set[str] = set()
     for node in graph:
         if node not in seen:
-            part, queue = {node}, [node]
+            part = {node}
+            queue = [node]
             for reached in queue:
                 queue += (one for one in graph[reached] if one not in part)
                 part.update(graph[reached])

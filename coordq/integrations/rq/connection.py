@@ -114,7 +114,8 @@ class _EvalScript(Script):
     """Is sent whole, because redis-py loads scripts with SCRIPT, which a service may disable."""
 
     def __call__(self, keys: Any = None, args: Any = None, client: Any = None) -> Any:
-        client, keys = self.registered_client if client is None else client, keys or ()
+        client = self.registered_client if client is None else client
+        keys = keys or ()
         return client.eval(self.script, len(keys), *keys, *(args or ()))
 
 
@@ -247,14 +248,20 @@ def url_of(client: Redis) -> str:
         )
     options = pool.connection_kwargs
     user, password = (quote(options.get(name) or "", safe="") for name in ("username", "password"))
-    login, database = f"{user}:{password}@" if user or password else "", options.get("db") or 0
+    login = f"{user}:{password}@" if user or password else ""
+    database = options.get("db") or 0
     if "path" in options:
         return f"unix://{login}{quote(options['path'])}?db={database}"
-    scheme, query, servers, service = "redis", {}, [options], ""
+    scheme = "redis"
+    query = {}
+    servers = [options]
+    service = ""
     if issubclass(pool.connection_class, redis.SSLConnection):
-        scheme, query = "rediss", _tls_query(options)
+        scheme = "rediss"
+        query = _tls_query(options)
     if sentinel := getattr(pool, "sentinel_manager", None):
-        scheme, service = f"{scheme}+sentinel", f"/{quote(pool.service_name, safe='')}"
+        scheme = f"{scheme}+sentinel"
+        service = f"/{quote(pool.service_name, safe='')}"
         servers = [one.connection_pool.connection_kwargs for one in sentinel.sentinels]
         theirs = sentinel.sentinel_kwargs
         query |= {

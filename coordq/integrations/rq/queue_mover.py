@@ -118,7 +118,9 @@ class QueueMover:
     def __init__(
         self, engine: Engine, queue: Queue, converter: JobConverter, *, dry_run: bool
     ) -> None:
-        self._engine, self._queue, self._converter = engine, queue, converter
+        self._engine = engine
+        self._queue = queue
+        self._converter = converter
         self._redis: Any = queue.connection
         self._dry_run = dry_run
         self._lock = RQScheduler.get_locking_key(queue.name)
@@ -174,7 +176,8 @@ class QueueMover:
             self._report.staying.append(staying)
             self._ids_ahead += error.reason != CHANGED
             return
-        name, report = request.template.spec.name, self._report
+        name = request.template.spec.name
+        report = self._report
         report.tasks[name] = report.tasks.get(name, 0) + 1
         report.queued += due_s is None
         report.scheduled += due_s is not None
@@ -218,7 +221,8 @@ class QueueMover:
         is_due = job.due_s is not None and job.due_s <= self._redis.time()[0] + DUE_MARGIN_S
         if is_due and self._redis.exists(self._lock):
             raise Conflict(DUE)
-        queue, tasks = request.template.spec.queue, self._report.queued + self._report.scheduled
+        queue = request.template.spec.queue
+        tasks = self._report.queued + self._report.scheduled
         backlog = read_backlog(self._engine, queue)
         if not backlog.has_room(tasks + 1, self._moved_bytes + size_of(request)):
             raise QueueFull(FULL)

@@ -146,7 +146,8 @@ class AgentRequestHandler(RequestHandler):
         self, params: Any, context: ServerCallContext, *, writes: bool = False
     ) -> Iterator[Owner]:
         """Checks a request, and turns the errors of coordq into those of A2A."""
-        agent, caller = context.state["agent"], context.state["caller"]
+        agent = context.state["agent"]
+        caller = context.state["caller"]
         if writes and not caller.can_write:
             raise a2a_errors.InvalidRequestError(
                 "permission-denied: This token may only read. Use one with the scope write."
@@ -184,7 +185,8 @@ class AgentRequestHandler(RequestHandler):
     async def _start(
         self, owner: Owner, params: a2a.SendMessageRequest, arguments: dict[str, Any]
     ) -> str:
-        message, agent = params.message, await self._client.agents.get(owner.agent)
+        message = params.message
+        agent = await self._client.agents.get(owner.agent)
         skill = model.choose_skill(agent, params)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(owner, message, skill, arguments)

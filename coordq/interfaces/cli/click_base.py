@@ -122,7 +122,8 @@ class CLIGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command. Raises UsageError that suggests the nearest one."""
-        name, names = args[0], self.list_commands(ctx)
+        name = args[0]
+        names = self.list_commands(ctx)
         if not name.startswith("-") and name not in names and not ctx.resilient_parsing:
             meant = self._elsewhere(ctx, name)
             suggestion = f"; did you mean {meant!r}?" if meant else did_you_mean(name, names)

@@ -35,10 +35,12 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
     """
     from coordq.base.background_tasks import BackgroundTasks  # it imports asyncio, which is slow
 
-    client, done = cli.client, Event()
+    client = cli.client
+    done = Event()
 
     def watch() -> None:
-        pause_s, last = FIRST_CHECK_S, ""
+        pause_s = FIRST_CHECK_S
+        last = ""
         while not cli.json and not done.wait(pause_s):
             pause_s = min(pause_s * 1.5, CHECK_MAX_S)
             with suppress(CoordqError):  # the wait itself reports it
@@ -112,7 +114,8 @@ class _WarningPrinter(logging.Handler):
 @contextmanager
 def printing_warnings(cli: GlobalOptions) -> Iterator[None]:
     """Prints the warnings that the client logs within the block."""
-    logger, printer = logging.getLogger("coordq"), _WarningPrinter(as_json=cli.json)
+    logger = logging.getLogger("coordq")
+    printer = _WarningPrinter(as_json=cli.json)
     logger.addHandler(printer)
     try:
         yield

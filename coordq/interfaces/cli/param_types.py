@@ -26,7 +26,8 @@ class ParsedType(Type):
     """A type whose values a function parses, which raises BadParameter."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
-        self.name, self._parse = name, parse
+        self.name = name
+        self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Parse text; a default that is not text stays as it is."""

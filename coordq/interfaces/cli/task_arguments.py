@@ -43,7 +43,8 @@ def read_arguments(
 def _parse_args(text: str) -> dict[str, Any]:
     source = "--args"
     if text.startswith("@"):
-        source, text = text[1:], _read_file(text[1:], "--args")
+        source = text[1:]
+        text = _read_file(text[1:], "--args")
     value = _parse_json(text, source)
     if not isinstance(value, dict):
         raise InvalidArguments(f"{source} must hold a JSON object, not {_type_name(value)}.")

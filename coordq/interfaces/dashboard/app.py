@@ -84,7 +84,9 @@ class _Content:
 
 class _Dashboard:
     def __init__(self, client: Client, authorize: Authorize, *, read_only: bool) -> None:
-        self._client, self._authorize, self._read_only = client, authorize, read_only
+        self._client = client
+        self._authorize = authorize
+        self._read_only = read_only
         self._cache = ReadCache()
         self._threads = ThreadPoolExecutor(THREADS, "coordq-dashboard")
 
@@ -98,7 +100,8 @@ class _Dashboard:
             message = f"`authorize` returned {user!r:.80}. Return the user's name, or None."
             raise InvalidOption(message, option="authorize")
         caller = Caller(user, can_write=True) if isinstance(user, str) else user
-        prefix, params = request.scope.get("root_path", ""), Params(request.query_params)
+        prefix = request.scope.get("root_path", "")
+        params = Params(request.query_params)
         path = request.scope["path"].removeprefix(prefix)
         can_write = caller.can_write and not self._read_only
         return Visit(self._client, self._cache, prefix, path, params, can_write, caller.name)
@@ -107,7 +110,8 @@ class _Dashboard:
         """Sends a whole page, or only its content when the page asks for an update."""
         known = request.headers.get("x-coordq-version")
         if (visit := await self._visit(request)) is None:
-            prefix, by_token = request.scope.get("root_path", ""), "coordq.caller" in request.scope
+            prefix = request.scope.get("root_path", "")
+            by_token = "coordq.caller" in request.scope
             return _html(_render("refused.html", prefix=prefix, by_token=by_token), 403)
         key = (visit.prefix, visit.path, *visit.params.items(), visit.can_write)
         asked = replace(visit, user="")
@@ -153,7 +157,8 @@ class _Dashboard:
 def _load(page: Page, visit: Visit) -> _Content:
     """Reads and renders the content of a page. An error becomes its content."""
     try:
-        context, status = page.load(visit), 200
+        context = page.load(visit)
+        status = 200
         text = _render(page.template, visit=visit, **context) if page.template else None
     except Exception as error:  # noqa: BLE001 - it is logged and shown
         status = next((code for kind, code in _STATUS.items() if isinstance(error, kind)), 500)

@@ -50,7 +50,8 @@ def dashboard_urls(
     # The view is not async, because Django refuses those in projects with ATOMIC_REQUESTS.
     @csrf_exempt  # the dashboard has its own check
     def view(request: HttpRequest, page_path: str = "", **_: object) -> HttpResponse:
-        scope, user = _scope(request, page_path), authorize(request)
+        scope = _scope(request, page_path)
+        user = authorize(request)
         scope["coordq.user"] = async_to_sync(_awaited)(user) if inspect.isawaitable(user) else user
         if isinstance(scope["coordq.user"], HttpResponse):
             if not {"Hx-Request", "X-Coordq-Version"} & set(request.headers):

@@ -42,7 +42,8 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
     if topology.kind in {"star", "tree"}:
         lines = tuple(RenderEdge(above, below) for below, above in topology.reporting_lines())
         return _layers(Graph(topology.kind, nodes, lines))
-    width, turn = max(map(_width, nodes), default=0), math.tau / max(1, len(nodes))
+    width = max(map(_width, nodes), default=0)
+    turn = math.tau / max(1, len(nodes))
     down = max(110, 14 * len(nodes))
     across = max(1.6 * down, (width + MARGIN) / math.sin(min(turn, 1)))
     places = {
@@ -65,7 +66,8 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
 
 def _straight(start: Position, end: Position) -> str:
     """A line with a point for its arrow, past the middle so that two directions do not collide."""
-    x, y = 0.45 * start.x + 0.55 * end.x, 0.45 * start.y + 0.55 * end.y
+    x = 0.45 * start.x + 0.55 * end.x
+    y = 0.45 * start.y + 0.55 * end.y
     return f"M{start.x} {start.y}L{x:g} {y:g}L{end.x} {end.y}"
 
 

@@ -29,7 +29,8 @@ BLOCK_MAX: Final = 20_000
 def shorten(text: str, limit: int = TEXT_MAX) -> Markup:
     """Returns text as HTML. If it is clearly longer than `limit`, its middle is left out."""
     if len(text) > limit + len(" … 100 more characters … "):
-        head, tail = text[: limit * 3 // 4], text[-(limit // 4) :]
+        head = text[: limit * 3 // 4]
+        tail = text[-(limit // 4) :]
         text = f"{head} … {len(text) - len(head) - len(tail):,} more characters … {tail}"
     return escape(printable(text, keep="\n\t"))
 

@@ -100,7 +100,9 @@ async def task_claim(
     """
     if item and not plan:
         raise InvalidArguments("task_claim: `item` needs the name of its `plan`.")
-    me, lease, session = await ctx.registered(agent), lease or ctx.lease_s, ctx.session
+    me = await ctx.registered(agent)
+    lease = lease or ctx.lease_s
+    session = ctx.session
     if plan:
         task, answer = await claim_item(ctx, me, plan, item, lease=lease, wait=wait)
     else:

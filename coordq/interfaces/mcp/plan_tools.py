@@ -52,7 +52,8 @@ async def plan_show(
             return without_empty(
                 **replica[item].to_dict(), outcome=await _outcome(ctx, replica[item])
             )
-        items, conflicts = replica.items(), await replica.conflicts()
+        items = replica.items()
+        conflicts = await replica.conflicts()
         chosen = [one for one in items if status in {"", one.status}]
         return without_empty(
             counts=dict(Counter(one.status for one in items)),
@@ -114,7 +115,8 @@ async def plan_edit(
             fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
             replica[name].update(status=status, **fresh)
         await replica.sync()
-        started, refused = {}, {}
+        started = {}
+        refused = {}
         for name in start:
             try:
                 if (one := replica[name]).status in ENDED_STATUSES:
@@ -193,7 +195,8 @@ async def claim_item(
 
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Says why an agent did not get an item."""
-    item, found = plan[name], find_obstacle(plan, name, (me.role, me.capabilities))
+    item = plan[name]
+    found = find_obstacle(plan, name, (me.role, me.capabilities))
     if item.run and item.status in {"running", "blocked"}:
         return f"{item.assignee or 'A worker'} has it."
     if item.run and item.status == "queued" and not isinstance(found, Conflict):

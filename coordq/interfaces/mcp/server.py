@@ -62,7 +62,8 @@ class ToolServer:
     """
 
     def __init__(self, connect: Callable[[], Awaitable[AsyncClient]], *, read_only: bool) -> None:
-        self._connect, self._read_only = connect, read_only
+        self._connect = connect
+        self._read_only = read_only
         self._client: AsyncClient | None = None
         self._connecting = asyncio.Lock()
         self._session: StdioSession | None = None

@@ -106,7 +106,8 @@ async def task_result(
     max_chars: Annotated[int, Field(ge=1), "A longer result is cut."] = 8000,
 ) -> Answer:
     """Get the result or the error of a task or flow. If it has not ended, this says why."""
-    found, details = await _get(ctx, id), Answer()
+    found = await _get(ctx, id)
+    details = Answer()
     api = ctx.client.tasks if isinstance(found, Task) else ctx.client.flows
     has_ended = found.state.ended if isinstance(found, Task) else found.ended
     try:

@@ -47,7 +47,8 @@ class Tool:
     """
 
     def __init__(self, function: Function, effect: Effect) -> None:
-        self.function, self.writes = function, effect != "reads"
+        self.function = function
+        self.writes = effect != "reads"
         hints = get_type_hints(function, include_extras=True)
         fields: dict[str, Any] = {
             name: (_described(hints[name]), ... if one.default is one.empty else one.default)

@@ -109,7 +109,8 @@ class MetricsExporter:
 
     async def _fleet_samples(self) -> list[Sample]:
         """Scrapes that come during a reading share it."""
-        asked_at, deadline = clock.monotonic(), asyncio.get_running_loop().time() + READ_S
+        asked_at = clock.monotonic()
+        deadline = asyncio.get_running_loop().time() + READ_S
         async with self._reading:
             if self._read_at < asked_at:
                 self._fleet = self._limit.apply(await self._read_fleet(deadline))

@@ -162,7 +162,8 @@ class FleetReader:
         yield defined.AGENTS, ("offline",), max(0, registered - len(online))
 
     async def _read_leader(self) -> AsyncIterator[Sample]:
-        engine, root = self._engine, self._roots[0]
+        engine = self._engine
+        root = self._roots[0]
         yield defined.HAS_LEADER, (), (await engine.run(get_leader())).leader is not None
         state = await engine.execute(0, "HGET", keys.member_list(root), STATE_FIELD)
         yield defined.PARTITIONED, (), len(read_detector_state(state).partitions)

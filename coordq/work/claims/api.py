@@ -186,7 +186,8 @@ class AsyncClaimedTask(AsyncAPIBase):
         return TaskOutcome(kind, self.id, self.claim.fence, body, round(delay_s * 1000))
 
     def _failed_attempt(self, body: bytes, delay_s: float | None = None) -> TaskOutcome:
-        spec, attempt = self.claim.spec, self.claim.attempt
+        spec = self.claim.spec
+        attempt = self.claim.attempt
         if attempt >= (spec.max_attempts or MAX_ATTEMPTS):
             return self._outcome("failed", body)
         if delay_s is None:
@@ -287,9 +288,11 @@ class AsyncClaimedTask(AsyncAPIBase):
 def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:
     """Raises StaleClaim unless this is the outcome that the claim has stored."""
     if outcome.kind == "succeeded":
-        what, is_same = "with another result", _same_json(outcome.body, status.outcome)
+        what = "with another result"
+        is_same = _same_json(outcome.body, status.outcome)
     else:
-        given, stored = parse_object(outcome.body), parse_object(status.outcome)
+        given = parse_object(outcome.body)
+        stored = parse_object(status.outcome)
         if stored.get("fence") != outcome.fence:
             stored = {}
         what = "with another error" if given else "with an error"

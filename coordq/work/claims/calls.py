@@ -94,7 +94,8 @@ def routes_of(lists: Sequence[bytes]) -> list[str]:
 
 def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
     """Read the first routes of the ready tasks of a claimant's queues, and note that it asked."""
-    queues, text = claimant.queues, json.dumps(astuple(claimant))
+    queues = claimant.queues
+    text = json.dumps(astuple(claimant))
 
     def read(reply: Any) -> ReadyRoutes:
         routes = dict(zip(queues, map(routes_of, reply[0]), strict=True))

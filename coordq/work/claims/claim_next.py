@@ -159,11 +159,13 @@ async def servable(engine: AsyncEngine, shard: int, claimant: Claimant) -> list[
     found: list[tuple[str, str]] = []
     for queue, page in ready.routes.items():
         index = keys.ready_index(keys.root(engine.namespace, shard), queue)
-        start, has_more = len(page), len(page) == ROUTES_PAGE // len(ready.routes)
+        start = len(page)
+        has_more = len(page) == ROUTES_PAGE // len(ready.routes)
         routes = list(islice(filter(claimant.serves, page), ROUTES_MAX))
         while has_more and not routes:
             lists = await engine.execute(shard, "ZRANGE", index, start, start + ROUTES_PAGE - 1)
-            start, has_more = start + len(lists), len(lists) == ROUTES_PAGE
+            start = start + len(lists)
+            has_more = len(lists) == ROUTES_PAGE
             routes = list(islice(filter(claimant.serves, routes_of(lists)), ROUTES_MAX))
         found += [(queue, route) for route in routes]
     return found
@@ -185,7 +187,8 @@ async def _grant(
     engine: AsyncEngine, shard: int, claimant: Claimant, routes: Collection[str]
 ) -> ClaimResult:
     nonce = uuid4().hex  # also in the name: threads and processes may claim as one agent
-    queues, served = " ".join(claimant.queues), join_routes(routes)
+    queues = " ".join(claimant.queues)
+    served = join_routes(routes)
     request = ClaimRequest(f"{claimant.name}:{nonce}", nonce, 1, queues, served, claimant.lease_ms)
     result = await engine.run(claim(shard, request))
     if result.permit_requests:

@@ -74,7 +74,8 @@ async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
 
 async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> LimitWait:
     """Adds the state of the limit, and the tasks of other shards that are before this one."""
-    slot, position = wait.view.slot, wait.position
+    slot = wait.view.slot
+    position = wait.position
     (view,) = await list_limits(engine, encode_limit_name(slot))
     lists = [
         keys.limit_waiting(keys.root(engine.namespace, shard), slot)

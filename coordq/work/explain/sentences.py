@@ -280,7 +280,8 @@ def _explain_position(
 
 
 def _explain_limit(wait: LimitWait) -> str:
-    view, limit = wait.view, wait.view.limit
+    view = wait.view
+    limit = wait.view.limit
     if limit is None and view.paused_ms == 0:
         return (
             f"It waited for limit {view.slot!r}, which was removed: it may start at the next claim."
@@ -297,7 +298,8 @@ def _explain_limit(wait: LimitWait) -> str:
 
 
 def _when_limit_allows(wait: LimitWait) -> str:
-    view, limit = wait.view, wait.view.limit
+    view = wait.view
+    limit = wait.view.limit
     if view.paused_ms is None:
         return f"the limit is paused until `coordq queue limit resume {view.slot}`"
     if view.paused_ms:

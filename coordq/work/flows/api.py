@@ -212,13 +212,15 @@ class AsyncFlowsAPI(AsyncAPIBase):
         found: list[FlowView] = []
         for shard in range(self._shards):
             fitting: list[FlowView] = []
-            offset, looked_at = 0, 1
+            offset = 0
+            looked_at = 1
             while looked_at and len(fitting) < limit:
                 page = await self._engine.run(status_calls.list_flows(shard, offset=offset))
                 fitting += [
                     one for one in page.flows if state in ("", one.state) and name in ("", one.name)
                 ]
-                offset, looked_at = offset + page.scanned, page.scanned
+                offset = offset + page.scanned
+                looked_at = page.scanned
             found += fitting
         return sorted(found, key=lambda view: view.created_ms, reverse=True)[:limit]
 
@@ -329,7 +331,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
             Conflict: The flow is still running.
         """
         check_id(flow_id)
-        nonce, more = new_id(), True
+        nonce = new_id()
+        more = True
         while more:
             done = await self._engine.run(calls.retry(flow_id, retry_id=nonce))
             more = done.more

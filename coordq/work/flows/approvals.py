@@ -50,14 +50,16 @@ async def _step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
     view = await engine.run(calls.get_flow(check_id(flow_id)))
     keys: list[str] = []
-    at, pages = 0, 1
+    at = 0
+    pages = 1
     while at < pages:
         page = await engine.run(calls.get_graph_page(flow_id, at))
         for one in page.steps:
             if one.key == step:
                 return one.id
         keys += [one.key for one in page.steps]
-        at, pages = at + 1, page.pages
+        at = at + 1
+        pages = page.pages
     raise TaskNotFound(
         f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys) or '.'} "
         f"`coordq flow show {flow_id}` lists them.",

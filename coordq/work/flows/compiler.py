@@ -238,7 +238,8 @@ class FlowCompiler:
         """The mark of a reference: a result that may be missing without an error becomes null."""
         if spec.fallback_of is not None:
             return self._fallback_mark(spec, name, given)
-        parent, edges = given.step, self.edges[spec.step]
+        parent = given.step
+        edges = self.edges[spec.step]
         edge = edges[parent]
         if given.mark == "!" and edge.on == "success" and edge.policy in ("fail", "skip"):
             self._refuse_input(

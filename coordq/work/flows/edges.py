@@ -58,7 +58,8 @@ class EdgeBuilder:
     @property
     def need(self) -> int:
         """How many edges must be met; 0 if need= and first= were not given. Raises InvalidFlow."""
-        need, first = self.options.need, self.options.first
+        need = self.options.need
+        first = self.options.first
         if need is not None and first is not None:
             self._refuse("need and first exclude each other: give one")
         for name, value in (("need", need), ("first", first)):
@@ -100,7 +101,8 @@ class EdgeBuilder:
             self._refuse(f"if_failed={if_failed!r}: {hint}")
 
     def _add_condition(self) -> None:
-        when, unless = self.options.when, self.options.unless
+        when = self.options.when
+        unless = self.options.unless
         if when is not None and unless is not None:
             self._refuse("when and unless exclude each other: write one, with `and not`")
         given = when if when is not None else unless

@@ -103,7 +103,8 @@ def encode_graph(steps: Sequence[PlannedStep], edges: Sequence[tuple[str, Edge]]
 
 def options_from_others(steps: Sequence[PlannedStep]) -> dict[str, dict[str, str]]:
     """The options of specs that follow from other steps, by id: fallbacks and conditions."""
-    options, conditions = defaultdict[str, dict[str, str]](dict), defaultdict[str, set[str]](set)
+    options = defaultdict[str, dict[str, str]](dict)
+    conditions = defaultdict[str, set[str]](set)
     for edge in (edge for step in steps for edge in step.parents):
         if edge.condition:
             conditions[edge.parent].add(quote(edge.condition.encode(), safe='[]",'))

@@ -128,7 +128,8 @@ class FlowBase:
     def _unused_key(self, name: str, is_used: Callable[[str], bool] | None = None) -> str:
         """`name`, or `name.2` and so on if it is used; `name-2` beside a dynamic map `name`."""
         is_used = is_used or self._keys.__contains__
-        key, number = name, self._last_numbers.get(name, 1)
+        key = name
+        number = self._last_numbers.get(name, 1)
         while is_used(key):
             number += 1
             key = f"{name}.{number}"
@@ -179,7 +180,8 @@ class FlowBase:
         shared = {f"{name} of each": value for name, value in (map_inputs or {}).items()}
         edges = builder.build({**task.inputs, **shared})
         spec = StepSpec(step, task.template, task.args, task.inputs, task.delay_ms, edges)
-        spec.need, spec.early = builder.need, options.first is not None
+        spec.need = builder.need
+        spec.early = options.first is not None
         spec.cancel_losers = options.cancel_losers
         self._register(spec)
         return step
@@ -256,7 +258,8 @@ class FlowBase:
             refuse(self.name, fallback.key, f"it is a fallback of {spec.fallback_of.key!r} already")
         if spec.callback_on or spec.map_args is not None:
             refuse(self.name, fallback.key, "neither a callback nor a map can be a fallback")
-        self._specs[step].fallback, spec.fallback_of = fallback, step
+        self._specs[step].fallback = fallback
+        spec.fallback_of = step
 
     def _split_task(self, part: Any) -> tuple[Any, Any, Mapping[str, Any]]:
         """Split `task`, `(task, args)` or `(task, args, options)`."""

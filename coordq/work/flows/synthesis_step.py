@@ -69,7 +69,8 @@ def run_synthesis(args: Mapping[str, Any]) -> dict[str, Any]:
 
     Raises TooFewAnswers, and InvalidArguments for a malformed answer.
     """
-    given, asked = args.get("answers"), args.get("asked")
+    given = args.get("answers")
+    asked = args.get("asked")
     same = COMPARISON_KEYS.get(str(args.get("same", "json")))
     if not isinstance(given, list) or same is None:
         raise InvalidArguments("There are no answers to compare, or same= is not known.")
@@ -113,7 +114,8 @@ def _answer(agent: str, result: Any) -> AgentAnswer:
         or not result.keys() <= _ANSWER_FIELDS
     ):
         return AgentAnswer(agent, result)
-    evidence, about = result.get("evidence"), result.get("about")
+    evidence = result.get("evidence")
+    about = result.get("about")
     if about is not None and not isinstance(about, Mapping):
         _refuse(agent, f"`about` is {type(about).__name__}, not an object")
     if isinstance(evidence, str):

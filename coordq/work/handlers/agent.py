@@ -248,7 +248,8 @@ class Agent:
         Raises:
             InvalidInput: The definition is not valid (`invalid-agent`).
         """
-        where, frame = f"agent {self.name!r}", inspect.currentframe()
+        where = f"agent {self.name!r}"
+        frame = inspect.currentframe()
         if not isinstance(task, str) or task not in self.handlers:
             raise invalid_agent(
                 f"{where} has no task {task!r:.80} to judge: define it first, since every judge "

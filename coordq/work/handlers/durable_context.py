@@ -314,7 +314,8 @@ class DurableContext:
         check_key(key)
         _check_spawn(task, args, options)
         after_ids = tuple(_id_of(one) for one in ((after,) if isinstance(after, str) else after))
-        waits, step = self._waits_of_run(), self._step
+        waits = self._waits_of_run()
+        step = self._step
         name = key or (task if isinstance(task, str) else task.name)
         number = waits.count(f"spawn {name}", "spawn", key, inside=step)
         numbered = name if number == 1 else f"{name}#{number}"
@@ -494,7 +495,8 @@ class DurableContext:
         check_key(key)
         self._refuse_inside_step(method)
         kind = _WAIT_KINDS[method]
-        name, subject = about if kind == "signal" else "", f"{kind} {about} {key}"
+        name = about if kind == "signal" else ""
+        subject = f"{kind} {about} {key}"
         if kind == "tasks" and timeout is None:
             number = 0  # the tasks alone decide its result, so all such waits are the same
         else:

@@ -204,7 +204,8 @@ class _Planner:
         self._path.append(provider)
 
     def _make_step(self, dependency: Dependency) -> DependencyStep:
-        provider, scope = dependency.provider, dependency.scope
+        provider = dependency.provider
+        scope = dependency.scope
         takes: list[tuple[str, int]] = []
         ctx: str | None = None
         for name, hint, default in _parameters(provider, self.names):
@@ -287,7 +288,8 @@ def _opener(provider: Callable[..., Any]) -> tuple[Callable[..., Any], bool, boo
         return contextlib.asynccontextmanager(provider), True, True
     if inspect.isgeneratorfunction(inner):
         return contextlib.contextmanager(provider), True, False
-    original, is_class = inspect.unwrap(inner), isinstance(inner, type)
+    original = inspect.unwrap(inner)
+    is_class = isinstance(inner, type)
     if inspect.isasyncgenfunction(original) or (is_class and hasattr(inner, "__aenter__")):
         return provider, True, True
     if inspect.isgeneratorfunction(original) or (is_class and hasattr(inner, "__enter__")):

@@ -125,7 +125,8 @@ class MessagingContext:
         check_key(key)
         if not self._tasks:
             content = body, options.get("kind"), options.get("schema")
-            message_id, claim = self._message_id(topic, key, content), self._claim
+            message_id = self._message_id(topic, key, content)
+            claim = self._claim
             owner = claim.id if self.message is None else claim.note_published(message_id)
             envelope |= {"id": message_id, "once": NonceOwner(owner)}
         call = self.client.bus.publish(topic, body, **envelope)
@@ -167,7 +168,8 @@ class MessagingContext:
 
     def _origin(self) -> dict[str, str]:
         """Cause, correlation and trace of what the handler sends."""
-        claim, message = self._claim, self.message
+        claim = self._claim
+        message = self.message
         correlation = claim.spec.flow if message is None else message.correlation_id
         # The bus takes the current span. That of a batch belongs to another task.
         in_own_span = tracing.tracer is not None and current_claims.get() == (claim,)

@@ -178,7 +178,8 @@ class Signature:
         )
 
     def _resolve(self, names: Mapping[str, Any]) -> None:
-        fn, shape = self.shape.fn, self.shape
+        fn = self.shape.fn
+        shape = self.shape
         hints: dict[str, Any] = {}
         wanted: dict[str, Dependency] = {}
         for parameter in shape.parameters:
@@ -382,7 +383,8 @@ class Signature:
         if get_details is None:
             return self._invalid("", f"they cannot be checked: {first_line(error)}")
         found: list[ErrorDetails] = get_details(include_url=False, include_context=False)
-        first, more = found[0], len(found) - 1
+        first = found[0]
+        more = len(found) - 1
         path = ".".join(str(part) for part in first["loc"])
         name = str(first["loc"][0]) if first["loc"] else ""
         problem = self._describe(first, nested=len(first["loc"]) > 1)

@@ -67,7 +67,8 @@ def check_pattern(pattern: object) -> str:
 
 def matches(pattern: str, topic: str) -> bool:
     """Whether `topic` matches `pattern`."""
-    expected, words = pattern.split("."), topic.split(".")
+    expected = pattern.split(".")
+    words = topic.split(".")
     if expected[-1] == "**":
         expected.pop()
         words = words[: len(expected)] if len(words) >= len(expected) else words

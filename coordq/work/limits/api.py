@@ -92,7 +92,8 @@ class AsyncLimitsAPI(AsyncAPIBase):
         Raises:
             InvalidInput: A value is not valid (`invalid-limit`).
         """
-        slot, ms = encode_limit_name(name), _ms(duration)
+        slot = encode_limit_name(name)
+        ms = _ms(duration)
         for shard in range(self._shards):
             await self._engine.run(calls.pause_limit(shard, slot, ms))
 
@@ -120,7 +121,8 @@ def _ms(seconds: Any) -> int | None:
 
 async def list_limits(engine: AsyncEngine, *slots: str) -> list[LimitView]:
     """Reads these limits, or all that are set, paused or waited for."""
-    wanted, parts = set(slots), []
+    wanted = set(slots)
+    parts = []
     for shard in range(0 if slots else engine.shards):
         wanted.update(await engine.run(calls.list_slots(shard)))
     for shard in range(engine.shards):

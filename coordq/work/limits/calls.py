@@ -139,7 +139,8 @@ class LimitWait:
     @property
     def starts_in_ms(self) -> int | None:
         """Estimated time until it starts; None: that depends on other tasks, or on a pause."""
-        view, limit = self.view, self.view.limit
+        view = self.view
+        limit = self.view.limit
         if view.next_start_ms is None or limit is None:
             return view.next_start_ms
         step_s = limit.rate[1] / limit.rate[0] if limit.rate else 0.0

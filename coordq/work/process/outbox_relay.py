@@ -52,7 +52,9 @@ class OutboxRelay:
 
     async def run(self) -> None:
         """Pass entries on as they come, for ever."""
-        engine, refusals, check_at = self._engine, RefusalBackoff(_log), 0.0
+        engine = self._engine
+        refusals = RefusalBackoff(_log)
+        check_at = 0.0
         markers = keys.outbox_markers(keys.root(engine.namespace, self._source))
         connection = await engine.dedicated(self._source)
         try:
@@ -78,7 +80,8 @@ class OutboxRelay:
             self._pending[target].set()
 
     async def _send(self, target: int) -> None:
-        pending, refusals = self._pending[target], RefusalBackoff(_log)
+        pending = self._pending[target]
+        refusals = RefusalBackoff(_log)
         while await pending.wait():
             pending.clear()
             try:

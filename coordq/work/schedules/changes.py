@@ -16,7 +16,8 @@ def change_call(
     shard: int, made: Schedule, old: ScheduleView | None, *, now_ms: int, paused: bool
 ) -> Call[int | None]:
     """Returns the call that stores a schedule in place of `old`, whose due occurrences it keeps."""
-    anchor, due = anchor_of(made, old, now_ms), still_due(made, old, now_ms)
+    anchor = anchor_of(made, old, now_ms)
+    due = still_due(made, old, now_ms)
     next_ms = (
         due[0] if due else occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=now_ms)
     )

@@ -282,7 +282,8 @@ def due_occurrences(
     schedule: Schedule, *, anchor_ms: int, due_ms: int, now_ms: int, kept: KeptOccurrences | None
 ) -> list[int]:
     """The latest thousand occurrences from `due_ms` until now, oldest first."""
-    found, after_ms = [due_ms], due_ms
+    found = [due_ms]
+    after_ms = due_ms
     if kept is not None:
         found += [one for one in kept.occurrences if one > due_ms]
         after_ms = max(due_ms, kept.changed_ms)

@@ -78,7 +78,8 @@ def split_readings(
 
 def with_other_readings(args: bytes, header: str, errors: Iterable[ErrorDetails]) -> bytes:
     """Returns the arguments with the other reading of each value that was refused."""
-    values, readings = read_json(args), read_json(header)
+    values = read_json(args)
+    readings = read_json(header)
     changes = []
     for error in errors:
         parent, path = _locate(values, error["loc"])
@@ -108,7 +109,8 @@ def _is_spelling_of(text: Any, value: Any) -> bool:
 
 def _locate(value: Any, location: Iterable[str | int]) -> tuple[Any, list[str | int]]:
     """Returns the container of a refused value, and its path without the labels of unions."""
-    parent, path = None, []
+    parent = None
+    path = []
     for part in location:
         keys = range(len(value)) if isinstance(value, list) else value
         if isinstance(keys, dict | range) and part in keys:

@@ -582,14 +582,16 @@ class AsyncTasksAPI(AsyncTaskListAPI):
         Raises:
             Conflict: 1,000 signals of that name are kept already.
         """
-        nonce, woken = new_id(), 0
+        nonce = new_id()
+        woken = 0
         for shard in range(self._shards):
             more = True
             while more:
                 reply = await self._engine.run(
                     approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
-                woken, more = woken + reply.woken, reply.more
+                woken = woken + reply.woken
+                more = reply.more
         return woken
 
     async def close(self) -> None:

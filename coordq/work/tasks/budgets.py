@@ -47,7 +47,8 @@ async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Ta
 
     Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
     """
-    shard, found = shard_of(task_id), {}
+    shard = shard_of(task_id)
+    found = {}
     key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
     for member in await scan_pairs(engine, shard, "ZSCAN", key):
         with suppress(TaskNotFound):
@@ -60,5 +61,6 @@ async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Ta
 def _depth(task_id: str, parents: dict[str, str]) -> int:
     depth = 0
     while task_id in parents:
-        task_id, depth = parents[task_id], depth + 1
+        task_id = parents[task_id]
+        depth = depth + 1
     return depth

@@ -338,7 +338,8 @@ class TaskTemplate:
 
     def for_child_of(self, parent: str, inherits: TaskSpec) -> TaskTemplate:
         """A copy for a task that `parent` spawns. inherits: the parent's spec."""
-        tenant, owners = self.spec.tenant or inherits.tenant, inherits.budget_owners(parent)
+        tenant = self.spec.tenant or inherits.tenant
+        owners = inherits.budget_owners(parent)
         spec = replace(self.spec, parent=parent, tenant=tenant, inherited_budgets=owners)
         line = self.spec_line + ("" if tenant == self.spec.tenant else f" T={tenant}")
         line += f" N={','.join(owners)}" if owners else ""
@@ -346,7 +347,8 @@ class TaskTemplate:
 
     def line_with_trace(self) -> str:
         """`spec_line` with the current trace context, unless its headers have one."""
-        context, headers = tracing.current_context(), self.spec.headers
+        context = tracing.current_context()
+        headers = self.spec.headers
         if not context or "traceparent" in headers:
             return self.spec_line
         others = [word for word in self.spec_line.split(" ") if not word.startswith("h=")]

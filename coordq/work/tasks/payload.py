@@ -72,7 +72,8 @@ def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for eac
 
     path: what the answer calls the value.
     """
-    stack, values_left = [(path, value, 1)], VALUES_MAX
+    stack = [(path, value, 1)]
+    values_left = VALUES_MAX
     seen: set[int] = set()
     while stack:
         at, item, depth = stack.pop()

@@ -104,7 +104,8 @@ def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
     """Parse what Redis keeps. Invalid fields count as not reported."""
     if not facts or not _is_number(facts.get("done")):
         return None
-    total, remaining = facts.get("total"), facts.get("remaining_s")
+    total = facts.get("total")
+    remaining = facts.get("remaining_s")
     blockers = facts.get("blockers")
     return Progress(
         facts["done"],

@@ -104,7 +104,8 @@ def read(text: object) -> tuple[Ref, ...]:
 def _read_ref(text: object) -> Ref:
     if isinstance(text, str):
         head, *path = text.split("/")
-        task_id, mark = head[:ID_LENGTH], head[ID_LENGTH:]
+        task_id = head[:ID_LENGTH]
+        mark = head[ID_LENGTH:]
         if is_id(task_id) and mark in MARKS:
             return Ref(task_id, mark, tuple(map(_unescape, path)))
     raise InvalidArguments(

@@ -191,7 +191,8 @@ def _compare(sent: Any, got: Any, at: Location, *, objects_only: bool = False) -
         return
     if isinstance(got, Iterator) and not objects_only:  # the hint is Iterable
         got = list(got)
-    got_parts, kind = _parts(got), _kind(sent.__class__)
+    got_parts = _parts(got)
+    kind = _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
     objects_only = objects_only and not (is_object and isinstance(sent, type(got)))
     if (

@@ -116,7 +116,8 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[tup
     open_: dict[tuple[int, str, BatchKey], list[int]] = {}
     sizes: dict[tuple[int, str, BatchKey], int] = {}
     costs: dict[tuple[int, str, BatchKey], int] = {}
-    template, key = None, (0, "", (False, False))
+    template = None
+    key = (0, "", (False, False))
     for at, request in enumerate(requests):
         if (
             shards > 1 or request.template is not template
@@ -151,7 +152,8 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
     @staticmethod
     def redis_cost(request: TaskRequest, previous: TaskRequest) -> int:
         """Returns more for a task with timers, or with other options than the last."""
-        template, spec = request.template, request.template.spec
+        template = request.template
+        spec = request.template.spec
         if template is not previous.template:
             return 12
         return 4 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 2

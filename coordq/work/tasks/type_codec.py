@@ -60,7 +60,8 @@ def check_json(value: object, *, exact: bool) -> None:
     exact: no hint will restore the value, so refuse all types that JSON does not have.
     """
     other_type = ""
-    stack, left = [(value, 1)], VALUES_MAX
+    stack = [(value, 1)]
+    left = VALUES_MAX
     seen: set[int] = set()
     while stack:
         item, depth = stack.pop()
@@ -408,7 +409,8 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
 def _typed_result(adapter: Any) -> ResultCodec:
     from pydantic_core import ValidationError
 
-    write, validator = partial(_write_item, adapter.serializer), adapter.validator
+    write = partial(_write_item, adapter.serializer)
+    validator = adapter.validator
 
     def read(text: bytes) -> Any:
         return validator.validate_json(b"[%b]" % text, by_name=True)[0]

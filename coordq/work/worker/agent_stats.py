@@ -91,7 +91,8 @@ def summarize(
     """
     sums: dict[str, _Totals] = {}
     for info in infos:
-        agent_roles, agent_counts = roles(info), counts(info)
+        agent_roles = roles(info)
+        agent_counts = counts(info)
         for name in dict.fromkeys((*agent_roles, *agent_counts)):
             total = sums.setdefault(name, _Totals())
             total.workers += 1

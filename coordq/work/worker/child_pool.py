@@ -220,7 +220,8 @@ class ChildPool:
         for call in child.calls_after_exit:
             await self.call_until_answered(call)
         if not clean and not child.load_error:
-            how, tasks = describe_exit(code), pluralize(len(claims), "task")
+            how = describe_exit(code)
+            tasks = pluralize(len(claims), "task")
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)

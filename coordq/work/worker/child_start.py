@@ -32,7 +32,9 @@ def start_child(argv: list[str]) -> ChildStart | None:
 
     argv: the program, the child's name, and the descriptors of its socket and its claim table.
     """
-    name, socket_fd, table_fd = argv[1], int(argv[2]), int(argv[3])
+    name = argv[1]
+    socket_fd = int(argv[2])
+    table_fd = int(argv[3])
     signal.signal(signal.SIGINT, lambda *_: None)
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     sock = socket.socket(fileno=socket_fd)

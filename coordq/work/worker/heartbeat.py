@@ -171,7 +171,8 @@ class Heartbeat:
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> bool:
         """Beat by plain commands if that will do; false if a full beat must be sent instead."""
-        schedule, began = self._schedules[shard], clock.monotonic()
+        schedule = self._schedules[shard]
+        began = clock.monotonic()
         kind = schedule.next(began)
         if kind is BeatKind.FULL or len(claims) > CHUNK:
             return False
@@ -185,12 +186,14 @@ class Heartbeat:
         news = info if info != self._sent_info.get(shard) else b""
         members = tuple(claim.member for _, claim in claims)
         request = HeartbeatRequest(self._worker, members, news, self._settings.lease_ms)
-        root, now_ms = keys.root(self._engine.namespace, shard), schedule.redis_ms(began)
+        root = keys.root(self._engine.namespace, shard)
+        now_ms = schedule.redis_ms(began)
         lag_s = schedule.lag_s
         replies = await connection.attempt(
             *brief_heartbeat(root, request, now_ms, detailed=detailed)
         )
-        replied_s, reply = clock.monotonic(), read_brief_reply(request, replies)
+        replied_s = clock.monotonic()
+        reply = read_brief_reply(request, replies)
         if not reply.ok:
             return False
         if reply.detailed:
@@ -209,7 +212,8 @@ class Heartbeat:
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> None:
         """Report all claims, in as many calls as needed. The first one's start is confirmed."""
-        schedule, began = self._schedules[shard], clock.monotonic()
+        schedule = self._schedules[shard]
+        began = clock.monotonic()
         schedule.expiry_s = math.inf
         lost: set[str] = set()
         for chunk in list(chunks(claims, CHUNK)) or [[]]:
@@ -239,7 +243,8 @@ class Heartbeat:
         reply = await connection.run(heartbeat(shard, request))
         self._found_expired[shard] = reply.has_expired_leases
         if reply.known:
-            self._sent_info[shard], self._joined_as[shard] = info, incarnation
+            self._sent_info[shard] = info
+            self._joined_as[shard] = incarnation
             self._status[shard] = _status_in(facts)
             self._sent_busy[shard] = bool(facts.get("running"))
         else:
@@ -367,7 +372,9 @@ class HeartbeatSchedule:
 
     def record_full(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
         """Note that a full beat was answered. now_ms: the time of Redis."""
-        self._brief, self._must_be_full, self._last_s = 0, False, sent_s
+        self._brief = 0
+        self._must_be_full = False
+        self._last_s = sent_s
         self._set_clock(sent_s, received_s, now_ms)
 
     def record_check(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
@@ -381,7 +388,9 @@ class HeartbeatSchedule:
         self._brief += 1
 
     def _set_clock(self, sent_s: float, received_s: float, now_ms: int) -> None:
-        self._sent_s, self._received_s, self._now_ms = sent_s, received_s, now_ms
+        self._sent_s = sent_s
+        self._received_s = received_s
+        self._now_ms = now_ms
 
     def interrupt(self) -> None:
         """Make the next beat full: the last one failed or was not enough, or there is news."""

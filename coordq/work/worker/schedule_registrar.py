@@ -61,10 +61,12 @@ class ScheduleRegistrar:
 
     async def store(self) -> None:
         """Stores what has changed. Raises the errors of the engine."""
-        loaded, incarnation = self._loaded, self._incarnation()
+        loaded = self._loaded
+        incarnation = self._incarnation()
         if loaded[0] or (loaded != self._stored and await self._any_in_redis()):
             await self._store(loaded, incarnation)
-        self._stored, self._stored_incarnation = loaded, incarnation
+        self._stored = loaded
+        self._stored_incarnation = incarnation
 
     async def _any_in_redis(self) -> bool:
         engine = self._engine
@@ -116,7 +118,9 @@ class ScheduleRegistrar:
         from coordq.work.schedules import operations
 
         for view in await operations.list_schedules(self._engine):
-            name, agent, task = view.name, view.schedule.declared_by, view.schedule.task
+            name = view.name
+            agent = view.schedule.declared_by
+            task = view.schedule.task
             if name in declared or agent not in tasks:
                 continue
             if task in tasks[agent]:

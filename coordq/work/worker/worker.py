@@ -115,7 +115,8 @@ class Worker:
             return await self._run()
 
     async def _run(self) -> int:
-        settings, address = self._settings, self._engine.address
+        settings = self._settings
+        address = self._engine.address
         if has_store(address):
             open_store(address)  # a wrong setting is refused at the start
         self._child_pool = ChildPool(
@@ -426,7 +427,8 @@ class Worker:
         }
 
     def _gossip_status(self) -> GossipStatus:
-        settings, pool = self._settings, self._child_pool
+        settings = self._settings
+        pool = self._child_pool
         agents = [agent for child in pool.children for agent in child.agents]
         return GossipStatus(
             cut_off=self._heartbeat.silent_s() > CUT_OFF_BEATS * settings.beat_s,

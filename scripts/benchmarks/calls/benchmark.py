@@ -83,7 +83,8 @@ def measure(
             meter.operation = partial(_current_line, name, coroutine)
             await asyncio.wait_for(coroutine, GIVE_UP_S)
 
-    meter.calls, errors = [], []
+    meter.calls = []
+    errors = []
     for name in scenarios:
         began = clock.monotonic()
         try:
@@ -145,9 +146,11 @@ def main() -> int:
     options, chosen = parse_options(__doc__)
     end_on_signals()
     silence_logs()
-    empty, full = Sizes().scaled(0), Sizes().scaled(options.scale)
+    empty = Sizes().scaled(0)
+    full = Sizes().scaled(options.scale)
     with BenchmarkServer(*SERVER_OPTIONS) as server, CallMeter(server) as meter:
-        copy_ms, runs = _copy_ms(meter), []
+        copy_ms = _copy_ms(meter)
+        runs = []
         for sizes in (empty, full):
             replace_data(server, sizes)
             runs.append(measure(meter, sizes, chosen, rounds=options.rounds))

@@ -129,7 +129,8 @@ async def messages(run: ScenarioRun) -> None:
 @scenario
 async def topics(run: ScenarioRun) -> None:
     """Topics that all groups read, that none reads, and the lists of groups and channels."""
-    bus, some = run.client.bus, run.batch[: len(run.batch) // 20]
+    bus = run.client.bus
+    some = run.batch[: len(run.batch) // 20]
     await bus.publish_many([(f"orders.{run.name}-{at}", at) for at in some])
     await bus.publish_many([(f"unread.{run.name}-{at}", at) for at in run.batch])
     await bus.add_group(new_group(run.name, *(f"*.{run.name}-{at}" for at in range(64))))
@@ -148,7 +149,8 @@ async def topics(run: ScenarioRun) -> None:
 @scenario
 async def full_topic(run: ScenarioRun) -> None:
     """A full channel that all groups read: a message is refused, one is shed, and is requeued."""
-    bus, topic = run.client.bus, f"orders.{run.name}"
+    bus = run.client.bus
+    topic = f"orders.{run.name}"
     await bus.add_group(new_group(run.name, topic))
     await bus.set_channel_capacity(topic, max_entries=1, max_bytes=2**20)
     await bus.publish(topic, 0, priority="low")
@@ -170,7 +172,8 @@ async def many_groups(run: ScenarioRun) -> None:
         run.client.bus.add_group(new_group(one, f"{run.name}.*")) for one in names
     )
     await run.client.bus.publish(f"{run.name}.all", 0)
-    limits, left = {one: {"route": 10} for one in names}, len(names)
+    limits = {one: {"route": 10} for one in names}
+    left = len(names)
     held: Sequence[receive.ReceivedEntry] = ()
     while left or held:
         options: Any = {"listener_limits": limits, "settlements": receive.settle_all("a", held)}
@@ -224,7 +227,8 @@ async def sessions(run: ScenarioRun) -> None:
 @with_values
 async def memory(run: ScenarioRun) -> None:
     """Entries of the memory, and what a cold store and an embedder would have done with them."""
-    api, scope = run.client.memory.using(embedder="none"), f"team:{run.name}"
+    api = run.client.memory.using(embedder="none")
+    scope = f"team:{run.name}"
     await api.set_rule(run.name)
     added = [await api.add(f"lesson {run.value()}", scope=scope) for _ in run.batch[: tiers.BATCH]]
     await api.search("lesson learned", limit=1000)

@@ -20,7 +20,8 @@ from coordq.engine import scripts
 from coordq.engine.wire import pack
 
 _BLOCKING: Final = frozenset({b"BZPOPMIN", b"BLPOP", b"BRPOP", b"BLMOVE", b"WAIT"})
-_STATS, _CPU = pack(("INFO", "stats")), pack(("INFO", "cpu"))
+_STATS = pack(("INFO", "stats"))
+_CPU = pack(("INFO", "cpu"))
 _COUNTING: Final = """
 local items, bytes, real = 0, 0, redis
 local function count(reply)
@@ -58,7 +59,8 @@ class CallMeter(socketserver.ThreadingTCPServer):
     counting: scripts are wrapped in code that counts what they read, which spoils their times.
     """
 
-    daemon_threads, request_queue_size = True, 256
+    daemon_threads = True
+    request_queue_size = 256
 
     def __init__(self, server: BenchmarkServer, *, counting: bool = False) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
@@ -105,17 +107,20 @@ class CallMeter(socketserver.ThreadingTCPServer):
         name = words[0].decode()
         if name == "EVALSHA":
             name, words[1] = self._scripts[words[1]]
-        command, last = pack(tuple(words)), pack(("GETDEL", "counted"))
+        command = pack(tuple(words))
+        last = pack(("GETDEL", "counted"))
         with self._turn:
             operation = self.operation()
             redis.sendall(_STATS + _CPU + command + _CPU + _STATS + last)
             (stats, cpu, value, cpu_after, stats_after, counted), raw = _receive(redis, 6)
         end = _bulk_size(cpu_after) + _bulk_size(stats_after) + _bulk_size(counted)
         reply = raw[_bulk_size(stats) + _bulk_size(cpu) : -end]
-        work, size = _commands(stats_after) - _commands(stats) - 3, len(command) + len(reply)
+        work = _commands(stats_after) - _commands(stats) - 3
+        size = len(command) + len(reply)
         if self._counting:
             items, read = (counted or b"0 0").split()
-            work, size = int(items) or _elements(value), size + int(read)
+            work = int(items) or _elements(value)
+            size = size + int(read)
         self.calls.append(CallCost(_cpu_ms(cpu_after) - _cpu_ms(cpu), name, operation, work, size))
         return reply
 
@@ -129,7 +134,9 @@ def _wait_for_reply(redis: socket.socket, client: socket.socket) -> bool:
 
 def _receive(redis: socket.socket, amount: int) -> tuple[list[Any], bytes]:
     """So many replies, parsed and as they came."""
-    reader, replies, parts = hiredis.Reader(), list[Any](), list[bytes]()
+    reader = hiredis.Reader()
+    replies = list[Any]()
+    parts = list[bytes]()
     while len(replies) < amount:
         if (reply := reader.gets()) is not False:
             replies.append(reply)

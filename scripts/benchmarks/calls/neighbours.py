@@ -72,7 +72,8 @@ async def p99_ms(url: str, control_url: str, neighbour: Future[None]) -> dict[st
 
         await client.tasks.run("echo", wait_timeout=60)
         await control.tasks.run("echo", wait_timeout=60)
-        started, due = list[asyncio.Task[tuple[str, float]]](), clock.monotonic()
+        started = list[asyncio.Task[tuple[str, float]]]()
+        due = clock.monotonic()
         while len(started) < 2 * len(calls) or not neighbour.done():
             for kind in calls:
                 started.append(asyncio.create_task(timed(kind, due)))
@@ -89,7 +90,8 @@ def main() -> int:
     options, chosen = parse_options(__doc__)
     end_on_signals()
     silence_logs()
-    sizes, seconds = Sizes().scaled(options.scale), ROUND_S * options.rounds
+    sizes = Sizes().scaled(options.scale)
+    seconds = ROUND_S * options.rounds
     cases = [(name, False) for name in chosen] + [(n, True) for n in chosen if n in WITH_VALUES]
     with (
         BenchmarkServer(*SERVER_OPTIONS) as server,

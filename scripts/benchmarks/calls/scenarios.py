@@ -95,7 +95,8 @@ class ScenarioRun:
         await self.client.tasks.enqueue_many(self.items(), queue=self.name)
         claims: list[Claim] = []
         while len(claims) < len(self.batch):
-            amount, served = min(100, len(self.batch) - len(claims)), join_routes(["echo"])
+            amount = min(100, len(self.batch) - len(claims))
+            served = join_routes(["echo"])
             request = ClaimRequest(worker, coordq.new_id(), amount, self.name, served, lease_ms)
             claims += (await self.call(claim(0, request))).claims
         return claims
@@ -125,7 +126,8 @@ async def run_concurrently(operations: Iterable[Awaitable[T]]) -> list[T]:
 
 async def fill(client: coordq.AsyncClient, sizes: Sizes) -> None:
     """Adds the data that has nothing to do with the scenarios' own."""
-    tasks, many = client.tasks, range(sizes.queues)
+    tasks = client.tasks
+    many = range(sizes.queues)
     await tasks.enqueue_many([("fail", {}) for _ in many], queue="failed")
     await client.limits.set("keyed", concurrency=1)
     await client.limits.pause("keyed")

@@ -236,10 +236,8 @@ async def repairs(run: ScenarioRun) -> None:
 @with_values
 async def flows(run: ScenarioRun) -> None:
     """A wide flow with conditions and a join, which is cancelled, retried and run."""
-    flow, width = (
-        coordq.Flow(run.name, queue=run.name),
-        len(run.batch) if run.large else run.sizes.steps,
-    )
+    flow = coordq.Flow(run.name, queue=run.name)
+    width = len(run.batch) if run.large else run.sizes.steps
     first = flow.task("echo", {"value": {"a": run.value(490_000), "b": [1] * 1000}})
     wide = [
         flow.task("echo", {"value": run.value()}, key=f"s{at}", after=first, when="a != b")
@@ -264,7 +262,8 @@ async def flows(run: ScenarioRun) -> None:
 @scenario
 async def growing_flow(run: ScenarioRun) -> None:
     """Many steps are added at once: after running, failed and requeued steps, and by a map."""
-    flow, width = coordq.Flow(run.name, queue=run.name), run.sizes.steps
+    flow = coordq.Flow(run.name, queue=run.name)
+    width = run.sizes.steps
     flow.approval("open")
     flow.task("fail")
     items = flow.task("echo", {"value": list(range(width))}, key="items")
@@ -282,7 +281,8 @@ async def growing_flow(run: ScenarioRun) -> None:
 @with_values
 async def conditions(run: ScenarioRun) -> None:
     """Conditions on a result that consists of many small values."""
-    flow, rows = coordq.Flow(run.name, queue=run.name), range(len(run.value()) // 30)
+    flow = coordq.Flow(run.name, queue=run.name)
+    rows = range(len(run.value()) // 30)
     first = flow.task("echo", {"value": [{"id": at, "name": f"n{at}"} for at in rows]})
     for at in range(run.sizes.batch):
         flow.task("echo", key=f"s{at}", after=first, when="len(result) == 0")

@@ -49,7 +49,9 @@ class PeerRun:
     """The application of one queue, in the folder of a process group."""
 
     def __init__(self, peer: Peer, home: Path, url: str, group: ProcessGroup) -> None:
-        self._peer, self._url, self._group = peer, url, group
+        self._peer = peer
+        self._url = url
+        self._group = group
         self._stamps = group.write("stamps", "")
         is_node = peer.runtime == "npm"
         file = group.write("app.cjs" if is_node else "app.py", peer.application)

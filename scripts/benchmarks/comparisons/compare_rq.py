@@ -158,7 +158,8 @@ def under_kills(queue: rq.Queue, fleet: RQFleet, jobs: int) -> Figures:
     wait_until(lambda: queue.count == 0, "an empty queue", within_s=600)
     with suppress(TimeoutError):
         wait_until(lambda: finished(queue) == jobs, "all jobs", within_s=RECOVERY_S)
-    lost, runs = jobs - finished(queue), queue.connection.hvals("runs")
+    lost = jobs - finished(queue)
+    runs = queue.connection.hvals("runs")
     title = f"{KILLS} kills in {jobs:,} jobs"
     return {
         f"{title}: lost": lost,

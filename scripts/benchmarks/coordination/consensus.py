@@ -53,7 +53,8 @@ def measure_pauses(cluster: EtcdCluster, faults: Sequence[str], fault_s: float) 
     `fault_s` and then until writes go on.
     """
     acknowledged: list[tuple[float, int]] = []
-    done, windows = threading.Event(), []
+    done = threading.Event()
+    windows = []
 
     def write() -> None:
         with coordq.connect_consensus(cluster.url, timeout=60) as store:

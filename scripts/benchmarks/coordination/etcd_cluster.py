@@ -101,7 +101,8 @@ class EtcdCluster:
         return f"http://{HOST}:{self._ports[index][1]}"
 
     def _start(self, index: int, members: list[int], state: str) -> None:
-        scheme, ports = "https" if self._tls else "http", self._ports[index]
+        scheme = "https" if self._tls else "http"
+        ports = self._ports[index]
         self._commands[index] = [
             *self._command,
             *(f"--name=m{index}", f"--data-dir={self.folder}/m{index}"),

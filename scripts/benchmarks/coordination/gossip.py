@@ -38,7 +38,9 @@ class GossipCluster:
     """Members in a few processes, which end with `stack`. sizes: those it will grow to."""
 
     def __init__(self, stack: ExitStack, processes: int, sizes: Sequence[int]) -> None:
-        self.key, self.seed, self._size = new_key(), "", 0
+        self.key = new_key()
+        self.seed = ""
+        self._size = 0
         self.hosts = [stack.enter_context(MemberProcess(self.key)) for _ in range(processes)]
         self._first_members = [
             (self.hosts[at % processes], f"f{at}")
@@ -78,7 +80,8 @@ class GossipCluster:
             if self.seed:
                 first_host.call("join", [name], self.seed)
                 self.call_all("join", [f"m{number}" for number in numbers[1:]], self.seed)
-            self.seed, self._size = first, numbers.stop
+            self.seed = first
+            self._size = numbers.stop
             _report(f"{self._size} of {size} members after {clock.monotonic() - began:.0f} s")
         for _ in range(10):
             self._settle()
@@ -98,9 +101,11 @@ class GossipCluster:
 
     def usage(self, seconds: float = 1) -> list[float]:
         """For one member and second: packets received, probes sent, and CPU seconds."""
-        before, began = self.call_all("usage"), clock.monotonic()
+        before = self.call_all("usage")
+        began = clock.monotonic()
         time.sleep(seconds)
-        after, member_s = self.call_all("usage"), (clock.monotonic() - began) * self._size
+        after = self.call_all("usage")
+        member_s = (clock.monotonic() - began) * self._size
         return [
             (sum(x[at] for x in after) - sum(x[at] for x in before)) / member_s for at in range(3)
         ]

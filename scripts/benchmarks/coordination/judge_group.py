@@ -61,7 +61,8 @@ class JudgeGroup:
         self.url = url
         self.names = [f"j{number}" for number in range(size)]
         self.judges: dict[str, BenchmarkProcess] = {}
-        self._agents, self._words = agents, words
+        self._agents = agents
+        self._words = words
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -146,7 +147,8 @@ class JudgeGroup:
 
         async def collect() -> None:
             async with await open_async_engine(self.url) as engine, asyncio.timeout(120):
-                streams, repeat_at = JudgeStreams(engine, "default"), 0.0
+                streams = JudgeStreams(engine, "default")
+                repeat_at = 0.0
                 streams.follow(decision.judges)
                 while not (tally.all_voted if until_all_voted else tally.outcome):
                     if clock.monotonic() > repeat_at:

@@ -104,7 +104,8 @@ class GossipMembers:
             return {one.name: one.metadata for one in node.members()} == newest
 
         newest = {node.name: results for node, results in self._members}
-        behind, deadline = [node for node, _ in self._members], clock.monotonic() + SPREAD_S
+        behind = [node for node, _ in self._members]
+        deadline = clock.monotonic() + SPREAD_S
         while behind and clock.monotonic() < deadline:
             await asyncio.sleep(0.25)
             behind = [node for node in behind if not knows_all(node)]
@@ -209,7 +210,8 @@ async def measure(strategy: Strategy, agents: int, steps: int, work_s: float) ->
     await asyncio.gather(*(strategy.step(agent, "warm-up", 0) for agent in range(agents)))
     if strategy.gossip:
         await strategy.gossip.wait_until_all_know()
-    before, began = _cpu_seconds(process_tree.tree(os.getpid())), clock.monotonic()
+    before = _cpu_seconds(process_tree.tree(os.getpid()))
+    began = clock.monotonic()
     total_s = sum(await asyncio.gather(*map(run_agent, range(agents))))
     figures = {"% of time": 100 * (1 - agents * steps * work_s / total_s)}
     if strategy.gossip:

@@ -57,7 +57,8 @@ def thousand_agents(server: BenchmarkServer, agents: int = 1000, workers: int = 
     with ProcessGroup() as processes, coordq.connect(server.url) as client:
         whole = processes.write("all_agents.py", SOURCE.format(names=names))
         plain = asyncio.run(_plain_calls(runpy.run_path(str(whole))["FUNCTIONS"].values()))
-        began, pids = clock.monotonic(), []
+        began = clock.monotonic()
+        pids = []
         for number in range(workers):
             file = processes.write(f"w{number}.py", SOURCE.format(names=names[number::workers]))
             pids.append(processes.worker(file.stem, server.url, file.name, "--processes", "1").pid)

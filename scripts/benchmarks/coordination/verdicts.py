@@ -74,7 +74,8 @@ def _rate(
 def view_change(group: JudgeGroup, *, rounds: int) -> dict[str, float]:
     """Kills the first primary. The time is from request to certificate, less one time-out."""
     group.judges[group.names[0]].kill()
-    quorum, times_ms = Quorum(agree="judge", view_timeout=VIEW_TIMEOUT_S), []
+    quorum = Quorum(agree="judge", view_timeout=VIEW_TIMEOUT_S)
+    times_ms = []
     for _ in range(rounds):
         decision = group.decision("shout", {"text": TEXT}, quorum)
         began = clock.monotonic()
@@ -112,7 +113,8 @@ def with_faulty_judges(group: JudgeGroup, *, seconds: float) -> dict[str, float]
 
     Views time out after 2 s. The records, by which faulty primaries are avoided, begin empty.
     """
-    faulty, figures = group.names[1::3], {}
+    faulty = group.names[1::3]
+    figures = {}
     for fault in ("lying", "silent"):
         for name in faulty if fault == "silent" else ():
             group.judges[name].kill()

@@ -42,9 +42,12 @@ class VoterProxy:
         self.reply_delay_s = self.reply_s_per_byte = 0.0
         self.requests: list[bytes] | None = None
         """Set it to a list to record what clients send."""
-        self._port, self._target = port, target
+        self._port = port
+        self._target = target
         self._cuts: set[bytes] = set()
-        self._lose_match, self._lose_left, self._then_any = b"", 0, False
+        self._lose_match = b""
+        self._lose_left = 0
+        self._then_any = False
         self._links: dict[_ProxiedLink, threading.Thread] = {}
         self._closed = False
         self._changed = threading.Condition()
@@ -68,7 +71,9 @@ class VoterProxy:
         then_any: only the first request needs to match.
         """
         with self._changed:
-            self._lose_match, self._lose_left, self._then_any = match, times, then_any
+            self._lose_match = match
+            self._lose_left = times
+            self._then_any = then_any
 
     def _accept(self) -> None:
         while not self._closed:

@@ -87,7 +87,8 @@ def similarity_for(
     pairs: two texts, and whether they belong to the same route. Pairs that a guard separates are
     never accepted. Raises InvalidOption.
     """
-    target, names = _check_rate(false_rate), similarity_guards.check_guards(guards)
+    target = _check_rate(false_rate)
+    names = similarity_guards.check_guards(guards)
     labelled = list(pairs)
     if len(labelled) > PAIRS_MAX:
         raise InvalidOption(
@@ -99,7 +100,8 @@ def similarity_for(
     signatures = [similarity_guards.signature(text, names) for text in texts]
     scored: list[Scored] = []
     for one, other, same in labelled:
-        first, second = places[one], places[other]
+        first = places[one]
+        second = places[other]
         score = float(similarities[first][second])
         if score >= _SIMILARITY_MIN and not similarity_guards.differs(
             signatures[first], signatures[second], names
@@ -112,7 +114,8 @@ def _similarities(texts: Sequence[str], embedder: Embedding) -> list[Any]:
     """The similarities of all pairs of texts."""
     if not texts:
         return []
-    vectors, rows = embedded(choose(embedder), texts), VectorMatrix()
+    vectors = embedded(choose(embedder), texts)
+    rows = VectorMatrix()
     for vector in vectors:
         rows.add(vector)
     return [rows.scores(vector) for vector in vectors]

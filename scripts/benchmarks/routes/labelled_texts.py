@@ -26,7 +26,10 @@ from coordq.base.wording import did_you_mean, join_names
 from coordq.errors import InvalidInput
 from coordq.fleet.routing.model import TEXT_MAX
 
-REQUESTS, HARD, UNMATCHED, NEGATED = "requests", "hard", "unmatched", "negated"
+REQUESTS = "requests"
+HARD = "hard"
+UNMATCHED = "unmatched"
+NEGATED = "negated"
 KINDS: Final = (REQUESTS, HARD, UNMATCHED, NEGATED)
 
 

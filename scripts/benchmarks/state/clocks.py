@@ -21,7 +21,8 @@ def clocks(sizes: Sequence[int] = (2, 10, 100), *, rounds: int = 200) -> dict[st
     figures = {}
     for size in sizes:
         publishers = [CausalContext(f"agent-{number}") for number in range(size)]
-        merges, comparisons = [], []
+        merges = []
+        comparisons = []
         for _ in range(rounds):
             sent = [Message("", "talk", 0, clock=one.draw("talk").clocks[0]) for one in publishers]
             publishers[0].saw(*sent)

@@ -77,7 +77,9 @@ def adds(
     url: str, sizes: Sequence[int] = (1000, 100_000, 1_000_000), count: int = 1000
 ) -> dict[str, float]:
     """Times new entries. No supervisor runs, so some adds also move the warm tier's surplus."""
-    figures, medians, held = {}, [], 0
+    figures = {}
+    medians = []
+    held = 0
     with _client(url) as client:
         for size in sizes:
             warm = max(0, min(size - held, 10_500 - client.memory.stats().warm))

@@ -37,7 +37,8 @@ def memory_quality(url: str) -> dict[str, float]:
 
 def measure(url: str, name: str, half: str, encoder: SentenceEncoder | None) -> dict[str, float]:
     """Returns the shares of right answers for our rankings and for the plain ones."""
-    entries, labelled = _read(name, "entries"), _read(name, half)
+    entries = _read(name, "entries")
+    labelled = _read(name, half)
     questions = [one["question"] for one in labelled]
     answers = {
         "plain FTS5": _plain(entries, [_terms(question).split() for question in questions]),

@@ -99,7 +99,8 @@ def latency(url: str, edits: int) -> Figures:
 
 
 def _edit_at_once(pipe: Connection, url: str, process: int, replicas: int, edits: int) -> None:
-    client, chance = coordq.connect(url), random.Random(process)
+    client = coordq.connect(url)
+    chance = random.Random(process)
     mine = [client.plans.open("many", me=f"agent-{process}-{n}") for n in range(replicas)]
     for plan in mine:
         plan.to_dict()
@@ -140,14 +141,16 @@ def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
         last_edit = max(ask("edit"))
         while any(ask("unsent")):
             time.sleep(0.01)
-        seconds, digests = max(ask("sync")) - last_edit, set().union(*ask("digest"))
+        seconds = max(ask("sync")) - last_edit
+        digests = set().union(*ask("digest"))
     title = f"plans, {processes * each} replicas, {edits} edits at once"
     return {f"{title}: last edit to one state, s": seconds, f"{title}: hashes": len(digests)}
 
 
 def sizes(url: str, items: int, history: int = 2500) -> Figures:
     """The bytes of an edit, and the time to open and read one item: trimmed, and with a history."""
-    name, title = f"size-{items}", f"plans, {items:,} items"
+    name = f"size-{items}"
+    title = f"plans, {items:,} items"
     with coordq.connect(url) as client:
 
         def stored_bytes() -> int:
@@ -203,7 +206,8 @@ def conflict_latency(url: str, count: int) -> Figures:
     """From before the second write until Redis has the conflict; two clients of one process."""
     with coordq.connect(url) as first, coordq.connect(url) as second:
         _fill(ada := first.plans.open("conflicts", me="ada"), 100)
-        bob, seconds = second.plans.open("conflicts", me="bob"), []
+        bob = second.plans.open("conflicts", me="bob")
+        seconds = []
         key = plan_keys.plan_conflicts(keys.root(first.namespace, 0), "conflicts")
         for number in range(count):
             before = first.engine.execute(0, "LLEN", key)
@@ -233,7 +237,8 @@ def growth(url: str, edits: int) -> Figures:
             return sum(ask(0, "MEMORY", "USAGE", key, "SAMPLES", 0) or 0 for key in found) / 1e6
 
         _fill(ada := client.plans.open("growth", me="ada"), 100)
-        bob, samples = client.plans.open("growth", me="bob"), []
+        bob = client.plans.open("growth", me="bob")
+        samples = []
         for turn in range(edits // 100):
             with ada._replica.lock, bob._replica.lock:  # noqa: SLF001 - as above
                 for number in range(50):
@@ -246,9 +251,11 @@ def growth(url: str, edits: int) -> Figures:
                 samples.append((*map(redis_mb, patterns), pss_mb(os.getpid())))
         if ada.digest() != bob.digest():
             raise AssertionError("the replicas differ")
-    figures, half = {}, len(samples) // 2
+    figures = {}
+    half = len(samples) // 2
     for column, what in enumerate(("stream", "snapshot", "stored conflicts", "process")):
-        values, title = [row[column] for row in samples], f"plans, {edits:,} edits: {what}"
+        values = [row[column] for row in samples]
+        title = f"plans, {edits:,} edits: {what}"
         figures[f"{title}, peak, MB"] = max(values)
         figures[f"{title}, peak, second : first half"] = max(values[half:]) / (
             max(values[:half]) or 1

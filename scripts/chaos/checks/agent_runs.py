@@ -120,12 +120,14 @@ def _apply_drops(review: Review) -> defaultdict[tuple[str, str], list[tuple[int,
 
 def _check_spending(run: AgentRun) -> Iterator[str]:
     """The budget has what was spent up to the last stored step of each run, and nothing twice."""
-    stored, booked_until = _first_results(run), Counter[tuple[str, int]]()
+    stored = _first_results(run)
+    booked_until = Counter[tuple[str, int]]()
     for result in stored.values():
         fence, serial = result.origin
         booked_until[result.task_id, fence] = max(booked_until[result.task_id, fence], serial)
     booked = (one for one in run.executions if one.serial <= booked_until[one.task_id, one.fence])
-    least, most = sum(one.cost for one in booked), sum(one.cost for one in run.executions)
+    least = sum(one.cost for one in booked)
+    most = sum(one.cost for one in run.executions)
     costs = {(one.task_id, one.step): one.cost for one in run.executions}
     for review in run.reviews:
         if not least <= review.spent <= most:
@@ -149,6 +151,7 @@ def _check_cap(run: AgentRun) -> Iterator[str]:
 def _check_failure(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
     """Apart from crashes, only its budget stops a run, and only when that is used up."""
     if timeline.ended == "failed" and timeline.detail not in BY_FAULTS:
-        spent, cap = sum(one.cost for one in run.executions), min(cap for _, cap in run.caps)
+        spent = sum(one.cost for one in run.executions)
+        cap = min(cap for _, cap in run.caps)
         if timeline.detail not in AT_THE_CAP or spent < cap:
             yield f"research failed: {timeline.detail}, with {spent} of {cap} units spent"

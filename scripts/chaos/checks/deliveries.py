@@ -136,7 +136,8 @@ def _missed(
     then.
     """
     began = [run.began_ms for run in runs.values()]
-    began_ms, early_enough_ms = min(began), max(began) - 2 * HELD_MS
+    began_ms = min(began)
+    early_enough_ms = max(began) - 2 * HELD_MS
     is_alive = next(iter(runs.values())).pid in history.live_pids
     received = [
         at for at, one, _ in published if one in runs and runs[one].began_ms < early_enough_ms

@@ -22,7 +22,8 @@ def check_group_counters(history: History, _: dict[str, TaskTimeline]) -> Iterat
     """Checks the counters of each group."""
     if history.rollbacks:
         return
-    expected, attempts = _expected(history), _attempts(history)
+    expected = _expected(history)
+    attempts = _attempts(history)
     for group, figures in history.final_state.bus.counters.items():
         ended = figures["handled"] + figures["dead"]
         if ended != expected[group] and group not in POLL_MAILBOXES:

@@ -132,7 +132,8 @@ def _overlapping_runs(history: History, permits: _PermitPeriods) -> Iterator[Vio
                 changes = moments.setdefault(slot, [])
                 changes += [(run.began_ms, 1, run.id), (run.ended_ms, -1, run.id)]
     for slot, changes in moments.items():
-        running, max_running = Counter[str](), LIMITS[slot.partition(":")[0]]["concurrency"]
+        running = Counter[str]()
+        max_running = LIMITS[slot.partition(":")[0]]["concurrency"]
         for ms, change, task_id in sorted(changes):
             running[task_id] += change
             if not running[task_id]:

@@ -57,7 +57,8 @@ def _check_fact(state: StateHistory, calls: list[MemoryCall]) -> Iterator[Violat
 
 
 def _any_between(calls: list[MemoryCall], *pair: MemoryCall) -> bool:
-    since, until = min(one.began_ms for one in pair), max(one.ended_ms for one in pair)
+    since = min(one.began_ms for one in pair)
+    until = max(one.ended_ms for one in pair)
     return any(one not in pair and one.began_ms <= until and one.ended_ms >= since for one in calls)
 
 

@@ -139,7 +139,8 @@ def find_out_of_order(
     series: Iterable[Sequence[ListenerRun]],
 ) -> Iterator[tuple[str, str, tuple[int, int, int]]]:
     """Yields the messages that were delivered before the previous one was handled."""
-    ended_ms, previous = 0, ""
+    ended_ms = 0
+    previous = ""
     for runs in series:
         if not runs:
             continue  # lost or dead before any run, which other rules report
@@ -149,7 +150,8 @@ def find_out_of_order(
             yield first.id, evidence, (first.shard, first.began_ms, ended_ms)
         ends = [run.ended_ms for run in runs if run.outcome == "done"]
         if ends:
-            ended_ms, previous = max(ended_ms, min(ends)), first.id
+            ended_ms = max(ended_ms, min(ends))
+            previous = first.id
 
 
 def _redelivered(

@@ -53,7 +53,8 @@ def _not_in_sync(history: History) -> Iterator[Violation]:
 
 
 def _lost_edits(state: StateHistory, final: FinalReplica, *, calm_end: bool) -> Iterator[Violation]:
-    acknowledged, promised = Counter[str](), Counter[str]()
+    acknowledged = Counter[str]()
+    promised = Counter[str]()
     for sync in state.syncs:
         acknowledged[sync.replica] = sync.rounds
         if state.is_durable(sync.began_ms, sync.ended_ms):
@@ -76,7 +77,8 @@ def _increments(final: FinalReplica) -> Iterator[Violation]:
     for key, value in counters.items():
         if value > 1:
             yield Violation("increment", key, f"1 was added once, and {final.name} has {value}")
-    least, most = len(final.labels), len(counters)
+    least = len(final.labels)
+    most = len(counters)
     if not least <= total <= most:
         evidence = f"{final.name} has {total} after {least} to {most} increments"
         yield Violation("increment", TOTAL, evidence)

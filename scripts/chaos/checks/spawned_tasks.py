@@ -16,7 +16,9 @@ from chaos.history.history import History
 
 def check_spawned_tasks(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
     """Finds orders that were charged twice, and tasks that started for a cancelled order."""
-    orders, charged, cancelled = history.orders, Counter[str](), set[str]()
+    orders = history.orders
+    charged = Counter[str]()
+    cancelled = set[str]()
     for event in chain.from_iterable(history.events.values()):
         if event.kind == "cancelled":
             cancelled.add(event.subject)

@@ -76,7 +76,9 @@ class _TaskEventScan:
         violations: list[Violation],
         lost_fences: list[tuple[int, int]],
     ) -> None:
-        self._history, self._timelines, self._violations = history, timelines, violations
+        self._history = history
+        self._timelines = timelines
+        self._violations = violations
         self._lost_fences = sorted(lost_fences, reverse=True)
         self._highest = 0
         self._unique_keys: dict[str, str] = {}
@@ -99,7 +101,8 @@ class _TaskEventScan:
             self._enqueued(event)
         elif event.kind in {"requeued", "waiting"}:  # the latter when its flow is retried
             timeline.ended = ""
-        timeline.version, timeline.last = event.version, event.kind
+        timeline.version = event.version
+        timeline.last = event.kind
 
     def _report(self, rule: str, event: Event, evidence: str) -> None:
         self._violations.append(Violation(rule, event.subject, f"{event.at}: {evidence}"))
@@ -129,7 +132,9 @@ class _TaskEventScan:
         self._highest = max(self._highest, event.fence)
         if timeline.ended:
             self._report("ended-twice", event, f"it runs again after it had {timeline.ended}")
-        timeline.fence, timeline.is_held, timeline.runs = event.fence, True, timeline.runs + 1
+        timeline.fence = event.fence
+        timeline.is_held = True
+        timeline.runs = timeline.runs + 1
         timeline.worker = event.detail.partition("/")[0]
 
     def _committed(self, event: Event, timeline: TaskTimeline) -> None:
@@ -154,8 +159,11 @@ class _TaskEventScan:
         )
         if by_handler:
             self._committed(event, timeline)
-        timeline.ended, timeline.end_fence, timeline.is_held = event.kind, event.fence, False
-        timeline.ended_ms, timeline.detail = event.ms, event.detail
+        timeline.ended = event.kind
+        timeline.end_fence = event.fence
+        timeline.is_held = False
+        timeline.ended_ms = event.ms
+        timeline.detail = event.detail
 
     def _released(self, event: Event, timeline: TaskTimeline) -> None:
         """The claim is named in the detail, `<fence> <worker>`; a finish writes no detail."""

@@ -35,7 +35,8 @@ FAILURES = (
     ),
     *("read-only", "lease-expired", "crashed", "stale-outcome", "repaired"),
 )
-MIN_READY, BATCH = 200, 200
+MIN_READY = 200
+BATCH = 200
 READ_EVERY_S = 1.0
 HOG = "while True: pass"
 AGENT = """

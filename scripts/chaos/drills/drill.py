@@ -113,7 +113,8 @@ def kill_child(client: coordq.Client, folder: Path, lease_s: float) -> tuple[str
         released = events_since(client, str(killed_ms), "crashed", "released", "lease-expired")
     commits = Counter(event.subject for event in events_since(client, "0", "succeeded"))
     recovery_s = (max((event.ms for event in released), default=killed_ms) - killed_ms) / 1000
-    lost, twice = TASKS - len(commits), sum(count > 1 for count in commits.values())
+    lost = TASKS - len(commits)
+    twice = sum(count > 1 for count in commits.values())
     passed = lost == 0 and twice == 0 and recovery_s < 1
     return (
         f"{len(released)} tasks back in {recovery_s:.3f} s; lost {lost}, committed twice {twice}",

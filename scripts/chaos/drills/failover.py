@@ -79,7 +79,8 @@ def wait_for_leader(
 
 def leaders(rounds: int, seed: int, *, graceful: bool) -> Runs:
     """Stops the leader again and again; each time a new supervisor replaces it."""
-    rng, spent = random.Random(seed), []
+    rng = random.Random(seed)
+    spent = []
     what = "leader resigns" if graceful else "leader killed"
     with (
         BenchmarkServer() as server,
@@ -120,7 +121,9 @@ def serving(client: coordq.Client, name: str) -> bool:
 
 def machines(rounds: int, seed: int, *, beat_s: float, label: str) -> Runs:
     """Kills the worker that runs the tasks; its successor is killed next."""
-    rng, dead, rerun = random.Random(seed), [], []
+    rng = random.Random(seed)
+    dead = []
+    rerun = []
     words = ("--heartbeat-interval", f"{beat_s}s", "--concurrency", "100")
     with (
         BenchmarkServer() as server,
@@ -174,7 +177,9 @@ def _running(client: coordq.Client, killed_ms: int) -> int:
 
 def sentinels(rounds: int, seed: int) -> Runs:
     """Kills the master while a producer and a worker use it."""
-    rng, enqueued, done = random.Random(seed), [], []
+    rng = random.Random(seed)
+    enqueued = []
+    done = []
     for number in range(rounds):
         with (
             ProcessGroup() as processes,

@@ -59,7 +59,8 @@ from coordq.work.tasks.queues.calls import Queue
 T = TypeVar("T")
 WITHIN_S = 60.0
 POLL_S = 0.1
-WORKERS_A, WORKERS_B = 2, 3
+WORKERS_A = 2
+WORKERS_B = 3
 WORKERS = WORKERS_A + WORKERS_B
 IMPORTANT = (
     *(
@@ -107,7 +108,8 @@ class EventReader:
     def __init__(self, output: Output, side: str, node: SentinelNode) -> None:
         self.client = coordq.connect(f"redis://{node.place.seen_at}:{node.port}/0")
         self.events: list[Event] = []
-        self._output, self._side = output, side
+        self._output = output
+        self._side = side
 
     def read_new(self, *, quiet_before_ms: int = 0) -> None:
         """Reads new events, and prints important ones unless they are older."""
@@ -130,8 +132,11 @@ class SplitFleet:
         self, options: argparse.Namespace, processes: ProcessGroup, output: Output
     ) -> None:
         self.network = SplitNetwork()
-        self.processes, self.output, self.options = processes, output, options
-        a, b = self.network.a, self.network.b
+        self.processes = processes
+        self.output = output
+        self.options = options
+        a = self.network.a
+        b = self.network.b
         lag = ("min-replicas-to-write 1", "min-replicas-max-lag 2") if options.min_replicas else ()
         self.redis = BenchmarkSentinelSetup(
             processes, master=a, replicas=(b, b), watchers=(a, b, b), conf=lag
@@ -166,7 +171,8 @@ class SplitFleet:
     def _start_fleet(
         self, place: ServerPlacement, zone: str, supervisors: int, workers: int
     ) -> None:
-        url, words = self.redis.url(place), ["--zone", zone]
+        url = self.redis.url(place)
+        words = ["--zone", zone]
         if self.options.gossip:
             words += ["--gossip", f"{place.host}:0"]
             amounts = (("s", supervisors), ("w", workers))
@@ -320,7 +326,8 @@ def _first_ack(fleet: SplitFleet, since_ms: int) -> int:
 def heal(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> list[Event]:
     """Restores the link; returns the events of A, which its Redis now loses."""
     fleet.output.title("heal: the link is back")
-    here, b = fleet.redis.master, fleet.readers[1]
+    here = fleet.redis.master
+    b = fleet.readers[1]
     fleet.readers[0].read_new()
     lost_side = fleet.readers.pop(0).events
     times.healed = clock.now_ms()
@@ -432,7 +439,8 @@ def _leader_and_zones(client: coordq.Client) -> str:
 
 def run(options: argparse.Namespace) -> bool:
     """Runs everything; returns whether all guarantees were kept."""
-    output, times = Output(), partition_verdict.PartitionTimes()
+    output = Output()
+    times = partition_verdict.PartitionTimes()
     with ProcessGroup() as processes, ExitStack() as at_last:
         at_last.callback(processes.kill_all)  # a graceful end waits for servers that are gone
         if options.logs:

@@ -50,7 +50,8 @@ class PartitionClient:
             for name, value in SETTINGS["before"].items():
                 self._change_setting(name, value)
         store = self._client.consensus.with_timeout(TIMEOUT_S)
-        log, entries = store.log("drill"), list[str]()
+        log = store.log("drill")
+        entries = list[str]()
 
         def read_log() -> list[str]:
             entries.extend(entry.value for entry in log.read(after=len(entries)))
@@ -94,7 +95,8 @@ class PartitionClient:
     def _change_after_cut(self, name: str) -> None:
         """A tries once, so that no try is under way at the heal; B waits for its new Redis."""
         _wait_for_cut()
-        change, value = partial(self._change_setting, name), SETTINGS[self._side][name]
+        change = partial(self._change_setting, name)
+        value = SETTINGS[self._side][name]
         while not self._record(f"set {name}", change, value) and self._side == "b":
             time.sleep(PAUSE_S)
 

@@ -161,7 +161,8 @@ class PartitionHistory:
                 return str(one.value)
             return value if value == (one.result or "") else None
 
-        writes, reads = self._not_refused("set"), self._succeeded("get")
+        writes = self._not_refused("set")
+        reads = self._succeeded("get")
         # a write of unknown outcome that nobody read explains nothing, and doubles the search
         seen = {one.result for one in reads}
         calls = [one for one in (*writes, *reads) if not one.error or one.value in seen]

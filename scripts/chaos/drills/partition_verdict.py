@@ -76,7 +76,8 @@ def block(ctx: Context, seconds: float) -> None:
 
 def produce(url: str, side: str, durability: str, rate: float, seed: int) -> None:
     """Enqueues for ever, and records what was tried, acknowledged and rejected."""
-    rng, name = random.Random(seed), f"producer-{side}-{durability}"
+    rng = random.Random(seed)
+    name = f"producer-{side}-{durability}"
     with _connect(url) as client:
         while True:
             task_id = coordq.new_id()

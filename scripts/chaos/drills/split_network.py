@@ -78,7 +78,8 @@ class SplitNetwork:
 
     @staticmethod
     def _side(number: int, name: str) -> ServerPlacement:
-        inside, seen = f"{_NET}.0.{number}", f"{_NET}.{number}"
+        inside = f"{_NET}.0.{number}"
+        seen = f"{_NET}.{number}"
         _ip(f"netns add {name}")
         _ip(f"link add name at-{name} type veth peer name eth0 netns {name}")
         _ip(f"link set dev at-{name} master hub up")

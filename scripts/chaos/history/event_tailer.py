@@ -33,7 +33,9 @@ class Tailer:
     """Copies the stream of one shard."""
 
     def __init__(self, engine: Engine, shard: int, journal: Journal) -> None:
-        self._engine, self._shard, self._journal = engine, shard, journal
+        self._engine = engine
+        self._shard = shard
+        self._journal = journal
         self._key = keys.events(keys.root(engine.namespace, shard))
         self._last = b""
         self._ending = False
@@ -46,7 +48,8 @@ class Tailer:
             try:
                 copied = self._copy_page()
             except CoordqError:
-                copied, ending = 0, False
+                copied = 0
+                ending = False
             if copied < PAGE:
                 if ending:
                     return
@@ -77,7 +80,8 @@ class Tailer:
         trimmed in between, and the history would drop events that are never read again.
         """
         entries = self._read(b"-")
-        oldest, last = (entries[0][0] if entries else b"0-0").decode(), self._last.decode()
+        oldest = (entries[0][0] if entries else b"0-0").decode()
+        last = self._last.decode()
         if position(oldest) <= position(last):
             self._journal.write("rewind", oldest)
         else:

@@ -69,9 +69,11 @@ class RegisterHistory:
         self, store: ConsensusStoreProtocol, keys: Sequence[str], *, seed: int, pause_s: float
     ) -> None:
         """Reads and writes at random, with pauses of at most `pause_s`."""
-        choices, versions = random.Random(seed), dict.fromkeys(keys, 0)
+        choices = random.Random(seed)
+        versions = dict.fromkeys(keys, 0)
         while self.running:
-            key, timeout_s = choices.choice(keys), choices.choice(TIMEOUTS_S)
+            key = choices.choice(keys)
+            timeout_s = choices.choice(TIMEOUTS_S)
             with suppress(NoMajority, OutcomeUnknown):
                 if choices.random() < 0.6:
                     versions[key] = (await self.read(store, key, timeout_s=timeout_s)).version
@@ -93,7 +95,8 @@ class RegisterHistory:
         self, store: ConsensusStoreProtocol, key: str, if_version: int, *, timeout_s: float
     ) -> Register:
         """Writes a new value. The register that comes back counts as a read."""
-        value, began = secrets.token_bytes(WRITE_ID_BYTES), clock.monotonic()
+        value = secrets.token_bytes(WRITE_ID_BYTES)
+        began = clock.monotonic()
         call = RegisterCall("write", if_version, value)
         try:
             written, register = await store.compare_and_set(

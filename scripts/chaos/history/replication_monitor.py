@@ -30,7 +30,8 @@ def confirmed_link(master_port: int, replica_port: int) -> tuple[str, ...] | Non
     """Identifies the link, if the replica soon has all that the master has now. Raises OSError."""
     before = _info(master_port)
     time.sleep(PAUSE_S)
-    replica, after = _info(replica_port), _info(master_port)
+    replica = _info(replica_port)
+    after = _info(master_port)
     is_confirmed = (
         replica.get("master_link_status") == "up"
         and replica["master_replid"] == before["master_replid"]

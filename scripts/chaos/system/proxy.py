@@ -51,7 +51,9 @@ class ProxyRoute:
 
     def restore(self) -> None:
         """Lets everything pass again, beginning with what was held back."""
-        self.is_cut, self.delay_s, self.drops_left = False, 0.0, 0
+        self.is_cut = False
+        self.delay_s = 0.0
+        self.drops_left = 0
         for connection in list(self.connections):
             connection.flush()
 
@@ -65,7 +67,8 @@ class _Endpoint(asyncio.Protocol):
     """One end of a proxied connection; passes on what happens there."""
 
     def __init__(self, connection: ProxiedConnection, *, is_client: bool) -> None:
-        self._connection, self._is_client = connection, is_client
+        self._connection = connection
+        self._is_client = is_client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         made = cast("asyncio.Transport", transport)  # uvloop's transport does not inherit from it

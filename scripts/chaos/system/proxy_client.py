@@ -55,7 +55,8 @@ class ProxyClient:
         return int(self._execute(do="count", name=name)["dropped"])
 
     def _execute(self, **command: Any) -> dict[str, Any]:
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         assert stdin is not None
         assert stdout is not None
         stdin.write(json.dumps(command).encode() + b"\n")

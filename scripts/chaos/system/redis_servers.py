@@ -275,7 +275,8 @@ def rotate_password(servers: list[Server], file: PasswordFile, new: str) -> int:
 
     Raises AssertionError if the old password still works.
     """
-    old, killed = file.get_credentials()[1], 0
+    old = file.get_credentials()[1]
+    killed = 0
     for server in servers:
         execute(server.port, "ACL", "SETUSER", USER, *_RIGHTS, f">{new}")
         server.settings["user"] = " ".join((USER, *_RIGHTS, f">{new}"))  # for its next start
@@ -307,7 +308,8 @@ def _read(answer: Any) -> Any:
     head = answer.readline().decode().strip()
     if not head:
         raise OSError("the server hung up")
-    kind, value = head[0], head[1:]
+    kind = head[0]
+    value = head[1:]
     if kind == "-":
         raise CoordqError(value)
     if kind == "$":

@@ -121,7 +121,8 @@ class SystemUnderTest:
     """A context manager; inside the block everything runs but the producers."""
 
     def __init__(self, settings: ChaosSettings, folder: Path) -> None:
-        self.settings, self.folder = settings, folder
+        self.settings = settings
+        self.folder = folder
         self.processes: dict[str, RestartableProcess] = {}
         self.clocks: dict[str, ClockSkew] = {}
         self.redis_available = True
@@ -146,7 +147,8 @@ class SystemUnderTest:
         self._stack.close()
 
     def _start(self) -> None:
-        folder, settings = self.folder, self.settings
+        folder = self.folder
+        settings = self.settings
         self._start_redis()
         self.proxy = ProxyClient(folder)
         self._stack.callback(self.proxy.close)
@@ -188,7 +190,8 @@ class SystemUnderTest:
         self.set_stand_in(STAND_INS[0])
 
     def _start_redis(self) -> None:
-        folder, settings = self.folder, self.settings
+        folder = self.folder
+        settings = self.settings
         if settings.engine == "cluster":
             roots = [keys.root(NAMESPACE, shard) for shard in range(settings.shards)]
             self.redis = ClusterSetup(folder, roots)
@@ -209,7 +212,8 @@ class SystemUnderTest:
             command = self._module("chaos.history.event_tailer", *arguments)
             self._add(f"tailer-{shard}", "tailer", command, env)
         if self.settings.engine == "sentinel":
-            journal, ports = str(self.folder / "state-replication.journal"), self.redis.ports[1:]
+            journal = str(self.folder / "state-replication.journal")
+            ports = self.redis.ports[1:]
             command = self._module("chaos.history.replication_monitor", journal, *map(str, ports))
             self._add("replication-monitor", "tailer", command, env)
         for name in targets.names("worker"):

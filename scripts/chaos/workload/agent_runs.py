@@ -49,7 +49,9 @@ class _Run:
 
     def __init__(self, ctx: Context, recorder: Recorder, root: str) -> None:
         recorder.run_began(ctx)
-        self._ctx, self._journal, self._root = ctx, recorder.journal, root
+        self._ctx = ctx
+        self._journal = recorder.journal
+        self._root = root
         self._serials = count(1)
 
     async def step(self, step_id: str, *, may_fail: bool = False, inner: str = "") -> list[str]:
@@ -58,7 +60,8 @@ class _Run:
         called_ms = monotonic_ms()
 
         async def execute() -> list[str]:
-            ctx, serial = self._ctx, next(self._serials)
+            ctx = self._ctx
+            serial = next(self._serials)
             self._record("step-began", step_id, ctx.fence, serial, STEP_COST, called_ms)
             ctx.spend(STEP_COST)
             words = [f"{ctx.fence}.{serial}.{at}" for at in range(random.randint(1, 4))]
@@ -88,7 +91,8 @@ class _Run:
 
 async def _enqueue_reviewer(ctx: Context, *, may_raise: bool) -> None:
     """A step, or each run would make it again once it is a dead letter that has been purged."""
-    args, task_id = {"root": ctx.task_id, "may_raise": may_raise}, child_id(ctx.task_id, "reviewer")
+    args = {"root": ctx.task_id, "may_raise": may_raise}
+    task_id = child_id(ctx.task_id, "reviewer")
     await ctx.client.tasks.enqueue("reviewer", args, id=task_id, **AGENT_RUN)
 
 
@@ -149,8 +153,10 @@ class _Review:
     """One run of a reviewer."""
 
     def __init__(self, ctx: Context, recorder: Recorder, root: str) -> None:
-        self._ctx, self._tasks = ctx, ctx.client.tasks
-        self._journal, self._root = recorder.journal, root
+        self._ctx = ctx
+        self._tasks = ctx.client.tasks
+        self._journal = recorder.journal
+        self._root = root
         self._state = ctx.state or {"cursor": None, "items": [], "answered": None, "raises": 0}
 
     def record(self, kind: str, *fields: object) -> None:
@@ -196,7 +202,8 @@ class _Review:
             self.record("approval-accepted", request)
 
     async def _record_end(self) -> None:
-        steps, results = [], {}
+        steps = []
+        results = {}
         for task_id in (self._root, *(await self._tasks.children(self._root)).values()):
             steps += [
                 [task_id, f"{one.key}#{one.occurrence}", one.result, one.cost]

@@ -56,7 +56,8 @@ class FlowProducer:
 
     def __init__(self, plan_file: Path, journal: Journal, known: set[str]) -> None:
         """known: the ids of flows that the journals call acknowledged."""
-        self._plan_file, self._journal = plan_file, journal
+        self._plan_file = plan_file
+        self._journal = journal
         self._pending = _read(plan_file)
         if self._pending is not None and self._pending.id in known:
             self._pending = None

@@ -99,7 +99,9 @@ class MessageProducer:
 
     def __init__(self, seed: int, producer: int, journal: Journal, sent: int) -> None:
         """sent: how many messages and turns were acknowledged to earlier processes."""
-        self._seed, self._producer, self._journal = seed, producer, journal
+        self._seed = seed
+        self._producer = producer
+        self._journal = journal
         self._sent = sent
         self._next_self_messages = sent + SELF_MESSAGES_FIRST
         self._self_mailbox = SelfMailbox(producer, journal)
@@ -152,12 +154,14 @@ class MessageProducer:
 
     def _publish_burst(self, client: Client, one: PlannedMessage) -> None:
         """Publishes more than fits, records how many were rejected, and waits with these."""
-        left, on_full = BURST, "reject"
+        left = BURST
+        on_full = "reject"
         while left:
             accepted = retry_until_accepted(partial(self._publish_many, client, one, left, on_full))
             if accepted < left:
                 self._journal.write("channel-full", one.channel, left - accepted)
-            left, on_full = left - accepted, "wait"
+            left = left - accepted
+            on_full = "wait"
 
     def _publish_many(self, client: Client, one: PlannedMessage, amount: int, on_full: str) -> int:
         """Publishes so many at once; returns how many were accepted."""
@@ -197,7 +201,8 @@ class MessageProducer:
         except NotFound as error:  # a failover has lost the session
             if not is_error(error, "session-not-found"):
                 raise
-            self._session, self._turns = "", TURNS
+            self._session = ""
+            self._turns = TURNS
             return
         self._acknowledged("turn-said", said.id, f"n~{self._session}", said.turn, requested_ms)
 

@@ -44,7 +44,8 @@ def add_orders(agent: Agent, recorder: Recorder, version: int) -> None:
     async def order(ctx: Context) -> None:
         """Charges once, however often it runs, and collects its answers."""
         recorder.run_began(ctx)
-        me, args = ctx.task_id, {"order_id": ctx.task_id}
+        me = ctx.task_id
+        args = {"order_id": ctx.task_id}
         await ctx.spawn("charge", args, key="charge", result_ttl=CHARGE_TTL_S)
         await ctx.sleep(CHARGE_TTL_S + 1)
         await ctx.spawn("approver", args, key="approver", **PERSISTENT)

@@ -36,7 +36,8 @@ def add_polls(agent: Agent, recorder: Recorder) -> None:
     async def poll(ctx: Context) -> None:
         """Opens a session, and calls for votes."""
         recorder.run_began(ctx)
-        sessions, session_id = ctx.client.sessions, child_id(ctx.task_id, "session")
+        sessions = ctx.client.sessions
+        session_id = child_id(ctx.task_id, "session")
         recorder.journal.write("poll-opening", session_id)
         await sessions.open(participants=(*VOTERS, ADVISER), id=session_id, idle_timeout=IDLE_S)
         session = sessions.for_handler(SessionSpeaker(session_id, ADVISER, key="call"))
@@ -64,7 +65,8 @@ def _voter(name: str, recorder: Recorder) -> Agent:
         """Asks for advice, and votes."""
         if body != {"please": "vote"}:
             return
-        session, began_ms = ctx.session, monotonic_ms()
+        session = ctx.session
+        began_ms = monotonic_ms()
         record_answer(recorder, session.id, name, await session.ask(ADVISER, "how?", timeout=10))
         await session.say({"vote": "yes"}, to=[ADVISER])
         recorder.journal.write("voted", session.id, name, began_ms, monotonic_ms())

@@ -66,7 +66,9 @@ class Producer:
 
     def run(self) -> None:
         """Enqueues everything, at the rate of its options."""
-        options, began, before = self._options, clock.monotonic(), self.done
+        options = self._options
+        began = clock.monotonic()
+        before = self.done
         shared_state = SharedStateThread(options)
         if options.state_round_s:
             shared_state.start()

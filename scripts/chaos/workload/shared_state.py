@@ -58,7 +58,8 @@ class SharedStateThread(threading.Thread):
 
     def run(self) -> None:
         """An unexpected error ends the producer, which the rule `exit` reports."""
-        url, namespace = self._options.url, self._options.namespace
+        url = self._options.url
+        namespace = self._options.namespace
         try:
             with retry_until_accepted(lambda: coordq.connect(url, namespace=namespace)) as client:
                 self._work(client)
@@ -67,7 +68,8 @@ class SharedStateThread(threading.Thread):
             os._exit(1)
 
     def _work(self, client: coordq.Client) -> None:
-        options, round_s = self._options, self._options.state_round_s
+        options = self._options
+        round_s = self._options.state_round_s
         name = f"p{options.number}-{monotonic_ms()}"
         journal = Journal(self._folder / f"state-{name}.journal")
         journal.write("state-began", options.number)
@@ -101,7 +103,9 @@ def _may_fail() -> Iterator[None]:
 
 class _PlanEditor:
     def __init__(self, client: coordq.Client, journal: Journal, name: str) -> None:
-        self._client, self._journal, self._name = client, journal, name
+        self._client = client
+        self._journal = journal
+        self._name = name
         self._replicas = [self._open("a"), self._open("b")]
         self._rounds = Counter[str]()
 
@@ -116,7 +120,8 @@ class _PlanEditor:
         if is_away:
             plan.go_offline()
         self._rounds[plan.me] += 1
-        item, key = plan[ITEM], f"{plan.me}-{self._rounds[plan.me]}"
+        item = plan[ITEM]
+        key = f"{plan.me}-{self._rounds[plan.me]}"
         item.counter(key).add(1)
         item.counter(TOTAL).add(1)
         item.labels.add(key)
@@ -138,7 +143,8 @@ class _PlanEditor:
     def record_final(self, began_ms: int) -> None:
         """Records the state of both replicas, and of a new one."""
         for plan in (*self._replicas, self._open("new")):
-            conflicts, item = retry_until_accepted(plan.conflicts), plan[ITEM]
+            conflicts = retry_until_accepted(plan.conflicts)
+            item = plan[ITEM]
             state = {
                 "digest": plan.digest(),
                 "counters": item.counters,
@@ -152,7 +158,9 @@ class _PlanEditor:
 
 class _MemoryUser:
     def __init__(self, client: coordq.Client, journal: Journal, random: Random) -> None:
-        self._engine, self._journal, self._random = client.engine, journal, random
+        self._engine = client.engine
+        self._journal = journal
+        self._random = random
         self._memory = client.memory.using("chaos", embedder="none")
         self._mover = TierMover(client.engine, ColdTier(client.engine))
         self._ids: dict[int, str] = {}

@@ -77,7 +77,8 @@ def planned_tasks(
     seed: int, producer: int, *, producers: int, lease_s: float
 ) -> Iterator[PlannedTask]:
     """Yields tasks without end. Task `n` of a producer is the same each time."""
-    names, weights = list(SHARES), list(SHARES.values())
+    names = list(SHARES)
+    weights = list(SHARES.values())
     number = 0
     while True:
         rng = random.Random(f"{seed} {producer} {number}")

@@ -93,7 +93,8 @@ class EtcdEndpoints:
     async def run(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
         """Calls `attempt(address)` until it succeeds. Raises NoMajority after `timeout_s`."""
         failures: dict[str, EtcdRequestFailed] = {}
-        deadline, attempts = clock.monotonic() + timeout_s, 0
+        deadline = clock.monotonic() + timeout_s
+        attempts = 0
         while (left_s := deadline - clock.monotonic()) > 0:
             address = self.current
             try:

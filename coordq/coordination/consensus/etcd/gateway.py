@@ -112,11 +112,14 @@ class EtcdHTTP:
         headers = {"Grpc-Metadata-Hasleader": "true"} if needs_leader else {}
         if self.token:
             headers["Authorization"] = self.token
-        method, url = "GET" if body is None else "POST", f"{self.scheme}://{address}{path}"
+        method = "GET" if body is None else "POST"
+        url = f"{self.scheme}://{address}{path}"
         await self._reload_tls_files()
-        idle, tls = self._idle[address], self._tls
+        idle = self._idle[address]
+        tls = self._tls
         transport = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=tls)
-        reusable, sockets = False, []
+        reusable = False
+        sockets = []
 
         async def trace(event: str, facts: dict[str, Any]) -> None:
             if event == "connection.connect_tcp.complete":

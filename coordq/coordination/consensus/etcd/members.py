@@ -69,7 +69,8 @@ class EtcdMembers:
 
     async def status(self, timeout_s: float) -> ConsensusStatus:
         """Asks all known addresses, and then the members that these name."""
-        endpoints, probe_s = self._endpoints, min(timeout_s / 2, PROBE_S)
+        endpoints = self._endpoints
+        probe_s = min(timeout_s / 2, PROBE_S)
         views: list[tuple[bool, list[EtcdJSON]]] = []
         probe = partial(self._probe, views=views, timeout_s=probe_s)
         found = {one.address: one for one in await asyncio.gather(*map(probe, endpoints.addresses))}
@@ -100,7 +101,8 @@ class EtcdMembers:
         self, address: str, *, views: list[tuple[bool, list[EtcdJSON]]], timeout_s: float
     ) -> VoterStatus:
         """Asks one member. Adds its lists of members to `views`: True if a majority stood by."""
-        endpoints, voter = self._endpoints, VoterStatus(address, "", "unreachable")
+        endpoints = self._endpoints
+        voter = VoterStatus(address, "", "unreachable")
         try:
             async with asyncio.timeout(timeout_s):
                 began = clock.monotonic()
@@ -148,7 +150,8 @@ class EtcdMembers:
             change.new, change.peer_url = _parse_new_member(add, self._endpoints.http.scheme)
         if change.new in change.old:
             raise InvalidOption(f"{change.new} cannot replace itself. Remove it, and then add it.")
-        deadline, step = clock.monotonic() + timeout_s, partial(self._step, change)
+        deadline = clock.monotonic() + timeout_s
+        step = partial(self._step, change)
         try:
             while not await self._endpoints.run(step, timeout_s=deadline - clock.monotonic()):
                 if change.waits_for:
@@ -235,7 +238,8 @@ class EtcdMembers:
         return ""
 
     def _ask_to_start(self, change: _MemberChange, new: EtcdJSON, members: list[EtcdJSON]) -> None:
-        scheme, peer_url = self._endpoints.http.scheme, new["peerURLs"][0]
+        scheme = self._endpoints.http.scheme
+        peer_url = new["peerURLs"][0]
         names = {one["ID"]: one.get("name") or f"member-{int(one['ID']):x}" for one in members}
         peers = [f"{names[one['ID']]}={url}" for one in members for url in one["peerURLs"]]
         options = {

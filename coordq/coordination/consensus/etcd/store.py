@@ -104,7 +104,8 @@ class EtcdStore:
 
     async def _send(self, verb: str, body: EtcdJSON, address: str, extra_s: float = 0) -> EtcdJSON:
         """Sends a linearizable request. Only a restore can make its revision go back."""
-        known, call = self._revision, partial(self._endpoints.call, needs_leader=True)
+        known = self._revision
+        call = partial(self._endpoints.call, needs_leader=True)
         reply = await call(address, f"/v3/kv/{verb}", body, extra_s=extra_s)
         if (revision := int(reply["header"]["revision"])) < known <= self._revision:
             _log.warning("%s has lost writes: was it restored from a backup?", self._endpoints.url)
@@ -179,7 +180,8 @@ class EtcdStore:
     async def _put(
         self, key: str, write: RegisterWrite, old: Register, revisions: dict[str, int], address: str
     ) -> _StoredRegister:
-        name, new = _encode_key(key), write.apply(old)
+        name = _encode_key(key)
+        new = write.apply(old)
         put = {"request_put": {"key": name, "value": b64encode(new.encode()).decode()}}
         transaction = {
             "compare": [
@@ -196,7 +198,8 @@ class EtcdStore:
         return self._decode(key, reply["responses"][0]["response_range"])
 
     async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
-        deadline, read = clock.monotonic() + timeout_s, partial(self._read_stale, key)
+        deadline = clock.monotonic() + timeout_s
+        read = partial(self._read_stale, key)
         with suppress(TimeoutError, NoMajority):
             while True:
                 async with (
@@ -289,7 +292,8 @@ class EtcdStore:
 
     async def usage(self, *, timeout_s: float) -> EtcdUsage | None:
         """Returns how full the fullest member is; None if no member tells."""
-        http, addresses = self._endpoints.http, self._endpoints.addresses
+        http = self._endpoints.http
+        addresses = self._endpoints.addresses
         found = await asyncio.gather(*(read_usage(http, one, timeout_s) for one in addresses))
         return max(filter(None, found), default=None)
 

@@ -25,7 +25,8 @@ class AsyncConsensusLog:
     """JSON values in one order for all, numbered from 1. Made by `client.consensus.log`."""
 
     def __init__(self, runner: AsyncConsensusRunner, address: ScopeAddress, name: str) -> None:
-        self._runner, self._address = runner, address
+        self._runner = runner
+        self._address = address
         self.name = name
 
     async def _run(self, work: Callable[[LogSlots], Coroutine[Any, Any, R]]) -> R:
@@ -55,7 +56,8 @@ class AsyncConsensusLog:
                 code="invalid-value",
             )
         check_number("if_last_index", if_last_index)
-        array, length = encode_value(values, what=f"The batch for {self.name!r}"), len(values)
+        array = encode_value(values, what=f"The batch for {self.name!r}")
+        length = len(values)
         return await self._runner.run(
             lambda stores: stores.log(self._address, self.name).append(array, length, if_last_index)
         )

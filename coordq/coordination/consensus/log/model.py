@@ -120,11 +120,13 @@ def search_slots(start: int, *, low: int = -1) -> Generator[int, bool, int]:
     It yields slots, and is sent whether they pass. It takes about 2 * log2(d) steps, where d is the
     distance of the result from `start`.
     """
-    high, step = start, 1
+    high = start
+    step = 1
     while (yield high):
         low, high, step = high, high + step, 2 * step
     while high - low > 1:
-        middle, step = max(high - step, (low + high) // 2), 2 * step
+        middle = max(high - step, (low + high) // 2)
+        step = 2 * step
         if (yield middle):
             low = middle
         else:

@@ -46,7 +46,9 @@ class LogSlots:
     """The registers of one log, and the latest end that this client has seen."""
 
     def __init__(self, scope: RegisterScope, name: str, *, ring_slots: int = RING_SLOTS) -> None:
-        self.name, self.key, self.timeout_s = name, f"log/{name}", scope.timeout_s
+        self.name = name
+        self.key = f"log/{name}"
+        self.timeout_s = scope.timeout_s
         self.end = LogEnd()
         self.sent_after = 0
         """The index that the batch sent last was to follow."""
@@ -122,7 +124,8 @@ class LogSlots:
             last = await self.read(known.slot - 1)
             if last.state != "trimmed" and last.last_index != known.last_index:
                 self.end = LogEnd()  # the store was restored from a backup
-        start, previous = self.end.slot or (await self.read_bounds()).filled_slots, None
+        start = self.end.slot or (await self.read_bounds()).filled_slots
+        previous = None
         # The last batch is never trimmed: if the one found is, the log has grown meanwhile.
         while True:
             start = await self._search(inf, max(start, self.end.slot), self.end.slot - 1)
@@ -154,7 +157,8 @@ class LogSlots:
             key, empty_version = self._locate(slot)
             self.sent_after = after
             batch = encode_batch(arrays, after=after, count=count)
-            sent_at, guards = clock.monotonic(), self._guards(slot)
+            sent_at = clock.monotonic()
+            guards = self._guards(slot)
             written, register = await self._scope.write(key, batch, empty_version, guards=guards)
             state = self._observe(slot, register).state if register.version else "empty"
             if written:
@@ -220,7 +224,9 @@ class LogCursor:
     """A position in a log. It holds no connection, so a reader may stop at any time."""
 
     def __init__(self, after: int, slot: int, end_slot: int) -> None:
-        self._after, self._slot, self._end_slot = after, slot, end_slot
+        self._after = after
+        self._slot = slot
+        self._end_slot = end_slot
         self._last: LogSlot | None = None
 
     @classmethod

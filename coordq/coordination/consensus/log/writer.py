@@ -93,7 +93,8 @@ class LogWriter:
         return batch
 
     async def _write(self, batch: list[PendingAppend]) -> None:
-        arrays, count = [one.array for one in batch], sum(one.length for one in batch)
+        arrays = [one.array for one in batch]
+        count = sum(one.length for one in batch)
         try:
             index = await self.slots.append(arrays, count, batch[0].if_last_index)
         except OutcomeUnknown:

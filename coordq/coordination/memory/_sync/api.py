@@ -94,7 +94,8 @@ class MemoryAPI(WorkHistoryAPI):
             embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a
                 list of texts, or an object with `name`, `threshold` and `embed`.
         """
-        view, changes = copy(self), dict[str, object]()
+        view = copy(self)
+        changes = dict[str, object]()
         for kind, name in (("memory_namespace", namespace), ("agent", me), ("team", team)):
             if name is not None:
                 changes[f"_{kind}"] = check_name(kind.replace("_", " "), name)
@@ -309,7 +310,8 @@ class MemoryAPI(WorkHistoryAPI):
             if search.vector and not embedder.is_checked:
                 with suppress_errors("invalid-embedding"):
                     self._check_vectors()
-            search.embedder, search.min_similarity = embedder.name, embedder.threshold
+            search.embedder = embedder.name
+            search.min_similarity = embedder.threshold
         may_embed = True
         while True:
             with self._index.get().current() as index:

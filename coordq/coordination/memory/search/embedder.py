@@ -90,9 +90,11 @@ class MemoryEmbedder:
         """Identifies the model. Raises InvalidSetting, CoordqError (invalid-embedding)."""
         if not self.name:
             loaded = self._choice = choose(self._choice)
-            name, self.threshold = loaded.name, loaded.threshold
+            name = loaded.name
+            self.threshold = loaded.threshold
             if isinstance(loaded, SentenceEncoder):
-                name, self.threshold = loaded.model, THRESHOLD
+                name = loaded.model
+                self.threshold = THRESHOLD
             probes = self._run(PROBES)
             self._dimensions, self.name = probes.shape[1], f"{name}#{_fingerprint(probes)}"
             self.report_backlog(is_behind=False)
@@ -155,7 +157,8 @@ class MemoryEmbedder:
 
         Raises CoordqError (invalid-embedding) if the embedder fails whatever the text.
         """
-        deadline, vectors = lease_time() + EMBED_S, dict[str, bytes]()
+        deadline = lease_time() + EMBED_S
+        vectors = dict[str, bytes]()
         has_long = any(len(row.text) > LONG_TEXT for row in rows)
         for batch in chunks(rows, 1 if has_long else BATCH):
             vectors |= self._embed_batch(batch)

@@ -83,7 +83,8 @@ def _trigram_scores(
     Also returns the largest share of the question's weight that any row has.
     """
     texts = {row_id: _compared_text(row, terms) for row_id, row in rows.items()}
-    scores, total = dict.fromkeys(rows, 0.0), 0.0
+    scores = dict.fromkeys(rows, 0.0)
+    total = 0.0
     for term in terms:
         for at in range(len(term)):
             trigram = f" {term} "[at : at + 3]

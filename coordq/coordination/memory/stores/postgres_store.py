@@ -137,7 +137,8 @@ class _PostgresConnection(psycopg.Connection[Any]):
             raise
 
     def _with_deadline(self, steps: Any) -> Any:
-        deadline, ready = clock.monotonic() + self.timeout_s, None
+        deadline = clock.monotonic() + self.timeout_s
+        ready = None
         while ready or clock.monotonic() < deadline:
             try:
                 ready = yield steps.send(ready)
@@ -155,7 +156,8 @@ class PostgresStore:
     def __init__(self, url: str, namespace: str, *, timeout_s: float = TIMEOUT_S) -> None:
         self._options = _options(url)
         port = f":{self._options['port']}" if "port" in self._options else ""
-        host, database = self._options.get("host", ""), self._options.get("dbname", "")
+        host = self._options.get("host", "")
+        database = self._options.get("dbname", "")
         self.shown = f"postgres://{host}{port}/{database}"
         """The URL without user, password and options."""
         digest = hashlib.sha256(namespace.encode()).hexdigest()[:12]
@@ -368,7 +370,8 @@ def _nearest(
     size = len(vector) // 4
     condition, values = _condition(where)
     db.query("SET LOCAL hnsw.iterative_scan = relaxed_order; SET LOCAL hnsw.ef_search = 100")
-    indexed, passages = f"halfvec({size})", limit * PASSAGES_MAX
+    indexed = f"halfvec({size})"
+    passages = limit * PASSAGES_MAX
     for kind, amount in ((indexed, limit + limit // 2), (indexed, 8 * limit), ("vector", passages)):
         found = db.query(
             "SELECT id FROM {s}.vectors JOIN {s}.entries USING (id) "

@@ -414,11 +414,13 @@ class VectorCache:
             return CosineEstimates(np.empty(0, np.int64), np.empty(0, np.float32))
         query = unpack_vector(vector)
         keys, blocks, scales = zip(*self._blocks, strict=True)
-        floats, products = np.empty((max(map(len, blocks)), len(query)), np.float32), []
+        floats = np.empty((max(map(len, blocks)), len(query)), np.float32)
+        products = []
         for numbers in blocks:
             block = floats[: len(numbers)]
             np.copyto(block, numbers)
             products.append(dot_products(block, query))
-        owners, cosines = np.concatenate(keys), np.concatenate(products) * np.concatenate(scales)
+        owners = np.concatenate(keys)
+        cosines = np.concatenate(products) * np.concatenate(scales)
         starts = np.flatnonzero(np.diff(owners, prepend=0))
         return CosineEstimates(owners[starts], np.maximum.reduceat(cosines, starts))

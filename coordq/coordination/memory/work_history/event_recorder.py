@@ -69,8 +69,10 @@ class EventRecorder:
     ) -> None:
         self._engine = engine
         self._key = keys.events(keys.root(engine.namespace, shard))
-        self._shard, self._epoch = shard, epoch
-        self._directory, self._counts = directory, counts
+        self._shard = shard
+        self._epoch = epoch
+        self._directory = directory
+        self._counts = counts
         self._runs = OpenRuns()
         self._attempts: OrderedDict[str, dict[int, dict[str, Any]]] = OrderedDict()
         """For refinement traces, by task and version. A task's record has only its last error."""
@@ -99,7 +101,8 @@ class EventRecorder:
     async def _resume(self) -> bytes:
         """Returns the stored cursor, and learns from the events before it who runs what."""
         settings = await self._engine.run(get_settings())
-        cursor, start = settings.cursors.get(b"%d" % self._shard, b""), b"-"
+        cursor = settings.cursors.get(b"%d" % self._shard, b"")
+        start = b"-"
         await update_directory(self._engine, self._directory)
         agents = AgentResolver(self._directory)
         while _POSITION.fullmatch(cursor) and (
@@ -136,7 +139,9 @@ class EventRecorder:
                 if not await self._engine.run(call):
                     return None
                 self._counts["entries"] += len(entries)
-                cursor, events, entries = stream_entry[0], [], []
+                cursor = stream_entry[0]
+                events = []
+                entries = []
         return cursor
 
     async def _entries_of(
@@ -147,7 +152,8 @@ class EventRecorder:
         tracing = _rule_for("refined", event, settings) if event.kind in _ATTEMPT_ENDS else None
         if not rule and not tracing:
             return []
-        task, found = None, []
+        task = None
+        found = []
         if event.kind not in FLEET_EVENTS:
             with suppress(TaskNotFound, UnrecognizedData, InvalidInput):
                 stored = (await self._engine.run(get_task(event.subject))).task

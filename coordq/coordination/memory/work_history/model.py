@@ -67,7 +67,9 @@ class MemoryRule(JSONFields):
 def make_rule(name: str, **given: Any) -> MemoryRule:
     """Makes a rule from all of its fields. Raises the InvalidInput errors."""
     check_name("rule", name)
-    events, tags, scope = given.pop("events"), given.pop("tags"), given["scope"]
+    events = given.pop("events")
+    tags = given.pop("tags")
+    scope = given["scope"]
     if (
         not isinstance(events, list | tuple | set | frozenset)
         or not events

@@ -108,7 +108,8 @@ def trace_entry(
     if count <= 1:
         return None
     outcome = describe(event.name, event.kind, task, payloads=rule.payloads)
-    success, duration_ms = event.kind == "succeeded", max(0, event.ms - created_ms(event.subject))
+    success = event.kind == "succeeded"
+    duration_ms = max(0, event.ms - created_ms(event.subject))
     text, data = trace_fields(event.subject, count, outcome, success, duration_ms)
     data |= {"iterations": attempts, "task": event.name, "queue": event.queue}
     agent = attempts[-1]["agent"] or ""

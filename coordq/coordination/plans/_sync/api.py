@@ -44,7 +44,8 @@ class PlansAPI(APIBase):
         return cls(client.engine, client)
 
     def _open_plans(self) -> OpenPlans:
-        engine, pid = self._engine, os.getpid()
+        engine = self._engine
+        pid = os.getpid()
         return self._by_pid.get(pid) or self._by_pid.setdefault(
             pid, OpenPlans(engine.address, engine.shards, engine.redis_timeout_s)
         )

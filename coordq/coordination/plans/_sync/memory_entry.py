@@ -36,7 +36,8 @@ def read_plan_entry(engine: Engine, name: str) -> Callable[[], MemoryEntry]:
         replica = new_replica("reader", stored.snapshot)
         replica.merge(stored.deltas)
         items: dict[str, Any] = {}
-        statuses, size = Counter[str](), 0
+        statuses = Counter[str]()
+        size = 0
         for item in replica.plan:
             statuses[item.status] += 1
             if size < ITEMS_BYTES_MAX:
@@ -69,7 +70,8 @@ def prune_plan_entries(engine: Engine, entry: MemoryEntry) -> None:
     status = engine.run(tier_status())
     room = min(KEPT_BYTES, int(MEMORY_SHARE * status.limit_bytes) or KEPT_BYTES)
     new = f"{entry.id} {entry.data['plan']} {len(json.dumps(entry.data)) + _ENTRY_BYTES}"
-    args, surplus = (new, KEPT_PER_PLAN, KEPT_MAX, room), list[bytes]()
+    args = (new, KEPT_PER_PLAN, KEPT_MAX, room)
+    surplus = list[bytes]()
     while surplus := engine.run(Call("plans/record_snapshot", SHARD, (*args, *surplus), list)):
         for row in surplus:
             engine.run(forget(row.partition(b" ")[0].decode(errors="replace")))

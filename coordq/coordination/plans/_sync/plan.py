@@ -32,8 +32,11 @@ class Plan(PlanTasks):
     def __init__(self, client: Any, plans: OpenPlans, replicator: Replicator) -> None:
         PlanView.__init__(self, replicator.replica)
         APIBase.__init__(self, client.engine)
-        self._client, self._plans, self._replicator = client, plans, replicator
-        self.name, self.me = replicator.name, replicator.steps.me
+        self._client = client
+        self._plans = plans
+        self._replicator = replicator
+        self.name = replicator.name
+        self.me = replicator.steps.me
 
     @property
     def unsent(self) -> int:
@@ -112,7 +115,8 @@ class Plan(PlanTasks):
             CoordqError: The errors of `sync`. The plan is closed anyway, and the unsent edits are
                 lost.
         """
-        one, plans = self._replicator, self._plans
+        one = self._replicator
+        plans = self._plans
         if not (one.is_closed or one.is_inherited):
             result_of(plans.thread.submit(lambda: plans.close_plan(one)))
 

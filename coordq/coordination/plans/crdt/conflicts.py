@@ -46,7 +46,8 @@ class LostWrites:
 
     def latest(self) -> list[PlanConflict]:
         """Those that survive a trim."""
-        kept, size = [], 0
+        kept = []
+        size = 0
         for conflict in reversed(self.all()):
             size += len(to_json(conflict.to_json()).encode())
             if size > KEPT_BYTES:
@@ -59,10 +60,13 @@ class LostWrites:
     ) -> list[PlanConflict]:
         """Those not taken yet. One with an unsent edit waits: a trim may still reverse it."""
         self._check(own_items=own_items)
-        taken, keys = list(self._new_in_snapshot), self._new
-        self._new_in_snapshot, self._new = [], []
+        taken = list(self._new_in_snapshot)
+        keys = self._new
+        self._new_in_snapshot = []
+        self._new = []
         if not own_items:
-            keys, self._of_others = [*self._of_others, *keys], []
+            keys = [*self._of_others, *keys]
+            self._of_others = []
         own = self._generation.document.own_peers
         for key in keys:
             lost, kept = self._pairs[key]
@@ -75,7 +79,8 @@ class LostWrites:
         return taken
 
     def _check(self, *, own_items: bool = False) -> None:
-        log, own = self._generation.log, self._generation.document.own_peers
+        log = self._generation.log
+        own = self._generation.document.own_peers
         for new in log[self._read :]:
             self._unchecked[new.write.item].append(new)
             if new.position.peer in own:
@@ -90,7 +95,8 @@ class LostWrites:
 
     def _check_write(self, new: AppliedWrite) -> None:
         item, field, action, _, _ = new.write
-        own, rivals = [self._by_item[item]], [self._removals[item]]
+        own = [self._by_item[item]]
+        rivals = [self._removals[item]]
         if new.write.removes_item:
             own, rivals = rivals, own
         elif action in {"set", "unset", "splice"}:
@@ -156,9 +162,11 @@ def _key(lost: AppliedWrite) -> _WriteKey:
 def _conflict(lost: AppliedWrite, kept: AppliedWrite) -> PlanConflict:
     item, field, action, value, _ = lost.write
     if action == "conflict":
-        kind, sides = "not-repeated", (value["kept"], value["lost"], value["kept_by"])
+        kind = "not-repeated"
+        sides = (value["kept"], value["lost"], value["kept_by"])
     else:
-        kind, sides = "concurrent-write", (shortened(kept.write.value), shortened(value), kept.by)
+        kind = "concurrent-write"
+        sides = (shortened(kept.write.value), shortened(value), kept.by)
     return PlanConflict(hash_of(*_key(lost)), kind, item, field, *sides, lost.by, lost.at_ms)
 
 

@@ -19,7 +19,8 @@ def dependency_cycles(generation: PlanGeneration, items: Iterable[str]) -> list[
     The groups are the strongly connected components of `after`, by Kosaraju's algorithm.
     """
     waiters: dict[str, list[str]] = defaultdict(list)
-    seen, finished = set[str](), []
+    seen = set[str]()
+    finished = []
     stack = [(item, False) for item in items]
     while stack:
         item, is_finished = stack.pop()

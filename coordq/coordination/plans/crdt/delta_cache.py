@@ -24,7 +24,9 @@ def lookup(spans: Iterable[Span]) -> tuple[list[Edit], dict[int, int], list[Span
     miss, its later spans count as misses too.
     """
     cached: list[Edit] = []
-    ends, misses, missed_peers = {}, [], set()
+    ends = {}
+    misses = []
+    missed_peers = set()
     for span in spans:
         _, peer, _, end = span
         if peer not in missed_peers and (edits := _edits.get(span)) is not None:
@@ -45,7 +47,8 @@ def store(spans: Sequence[Span], edits: Iterable[Edit]) -> None:
         by_peer[edit[0].peer].append(edit)
     for span in spans:
         delta, peer, _, end = span
-        remaining, own = by_peer[peer], []
+        remaining = by_peer[peer]
+        own = []
         while remaining and remaining[0][0].counter < end:
             own.append(remaining.popleft())
         if len(delta) <= DELTA_BYTES_MAX:

@@ -47,7 +47,8 @@ def extended_order(
 
 def compare_trimmed(order: bytes, one: str, other: str) -> CausalRelation:
     """Compares two edits that a snapshot contains; `unknown` if `order` has dropped both."""
-    first, second = _split(one), _split(other)
+    first = _split(one)
+    second = _split(other)
     try:
         for graph in map(read_json, order.split()):
             has_first, has_second = _has(graph, first), _has(graph, second)
@@ -73,7 +74,8 @@ def _follows(graph: dict[str, list[Any]], later: _Edit, earlier: _Edit) -> bool:
         writer, number = stack.pop()
         if writer == earlier[0] and number >= earlier[1]:
             return True
-        rows, index = graph[writer], visited.get(writer, 0)
+        rows = graph[writer]
+        index = visited.get(writer, 0)
         while index < len(rows) and rows[index][0] <= number:
             stack += rows[index][1]
             index += 1

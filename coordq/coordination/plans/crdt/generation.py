@@ -92,7 +92,8 @@ class PlanGeneration:
         if name not in self._changed:
             self._items[name] = self._parsed(name)
             self._changed[name] = self._items[name].copy_values()
-        state, writes = self._items[name], self._unapplied.pop(name, ())
+        state = self._items[name]
+        writes = self._unapplied.pop(name, ())
         for applied in writes:
             state.apply(applied, self.document.has_seen)
         if any(one.write.field in {"description", "exists"} for one in writes):
@@ -205,7 +206,8 @@ class PlanGeneration:
     def compare(self, one: str, other: str) -> CausalRelation:
         """What one edit is to another, by their ids."""
         (writer, number), (other_writer, other_number) = one.split("#"), other.split("#")
-        first, second = self.positions.get(one), self.positions.get(other)
+        first = self.positions.get(one)
+        second = self.positions.get(other)
         if one == other:
             return CausalRelation.SAME
         if writer == other_writer:

@@ -153,14 +153,16 @@ class ItemState:
 
     def without_run(self) -> ItemState:
         """A state with the same values, except for those that were copied from a task or flow."""
-        copy, writes = self.copy_values(), self.registers.items()
+        copy = self.copy_values()
+        writes = self.registers.items()
         copy.registers = {field: one for field, one in writes if not one.by.startswith("task:")}
         copy._hash = None  # noqa: SLF001 - our own class
         return copy
 
     def set_text(self, text: str) -> None:
         """Takes the description as loro has merged it."""
-        self.text, self._hash = text, None
+        self.text = text
+        self._hash = None
 
     def description_write(self, action: str, value: Any) -> FieldWrite:
         """A write that replaces ("set") or splices the description as it is now."""
@@ -180,7 +182,10 @@ class ItemState:
         writes = [applied] if applied.position > self._removed else []
         if writes and applied.write.removes_item:
             self._removed = applied.position
-            self.registers, self.labels, self.counters, self.added_by = {}, {}, {}, {}
+            self.registers = {}
+            self.labels = {}
+            self.counters = {}
+            self.added_by = {}
             empty = FieldWrite(self.name, "description", "set", "", ["removed", applied.edit])
             self.text_write = applied._replace(write=empty)
             writes = self.history[bisect(self.history, self._removed, key=_POSITION) :]

@@ -80,10 +80,12 @@ def first_text_peer(name: str, text: str) -> int:
 
 def _check_first_text(peer: int, changes: list[dict[str, Any]]) -> None:
     """Raises ValueError or KeyError unless the changes are those of `LoroDocument.first_text`."""
-    text, container = "", changes[0]["ops"][0]["container"]
+    text = ""
+    container = changes[0]["ops"][0]["container"]
     for change in changes:
         deps = [change["id"].replace(f"{len(text)}@", f"{len(text) - 1}@")] if text else []
-        found, wanted = [change["deps"], change["lamport"]], [deps, len(text)]
+        found = [change["deps"], change["lamport"]]
+        wanted = [deps, len(text)]
         for one in change["ops"]:
             found += one["container"], one["counter"], one["content"]["pos"]
             wanted += container, len(text), len(text)
@@ -331,14 +333,18 @@ class LoroDocument:
         return ImportResult(sorted(edits + cached) if cached else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
-        edits, texts, first_texts = [], set(), dict[int, list[Any]]()
+        edits = []
+        texts = set()
+        first_texts = dict[int, list[Any]]()
         for change in log["changes"]:
             first, index = change["id"].split("@")
-            peer, offset = int(log["peers"][int(index)]), change["lamport"] - int(first)
+            peer = int(log["peers"][int(index)])
+            offset = change["lamport"] - int(first)
             if peer > _REPLICA_PEER_MAX:
                 first_texts.setdefault(peer, []).append(change)
             for operation in change["ops"]:
-                container, counter = operation["container"], operation["counter"]
+                container = operation["container"]
+                counter = operation["counter"]
                 if container == _LOG_ID:
                     position = EditPosition(offset + counter, peer, counter)
                     edits.append((position, operation["content"]["value"]))

@@ -95,7 +95,8 @@ def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedW
         return
     changed = [name for name, line in base.lines.items() if line != old.base.lines.get(name)]
     for name in (*changed, *(name for name in old.names() if name not in base.lines)):
-        before, after = old.item(name), new.item(name)
+        before = old.item(name)
+        after = new.item(name)
         known = {one.edit for one in before.history}
         unseen = [one for one in after.history if not (one.edit in known or old.has_edit(one.edit))]
         yield from (one for one in unseen if one.position == IN_SNAPSHOT)

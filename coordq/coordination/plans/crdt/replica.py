@@ -215,8 +215,10 @@ class Replica:
                     raise
                 # The old peer edits no more, so the forged delta never gets what it depends on.
                 generation.change_peer(self._new_peer())
-        peer, counters = generation.document.peer, (start, generation.next_counter)
-        serial, size = next(self._serials), len(text.encode())
+        peer = generation.document.peer
+        counters = (start, generation.next_counter)
+        serial = next(self._serials)
+        size = len(text.encode())
         self._unsent.append(OwnEdit(edit, found, added_by, texts, serial, peer, counters, size))
 
     def outgoing(self) -> OutgoingDelta | None:
@@ -225,7 +227,8 @@ class Replica:
             if self._resend or not self._unsent:
                 return self._resend
             batch: list[OwnEdit] = []
-            size, peer = 0, self._unsent[0].peer
+            size = 0
+            peer = self._unsent[0].peer
             for own in self._unsent:
                 size += own.size + sum(own.first_texts.values())
                 if batch and (size > BATCH_BYTES or own.peer != peer):
@@ -313,7 +316,8 @@ class Replica:
             self._titles_due |= changed | {one.write.item for one in old.log}
         self._acknowledged.clear()
         self._unsent.clear()
-        size, merged = sum(own.size for own in edits), len(new.log)
+        size = sum(own.size for own in edits)
+        merged = len(new.log)
         not_removed: set[str] = set()
         for own in edits:
             if not new.has_edit(own.edit.id):
@@ -369,7 +373,8 @@ class Replica:
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, then the stale reads, cycles and similar titles that there are now."""
         with self.lock:
-            lines, log = self.generation.base.lines, self.generation.log
+            lines = self.generation.base.lines
+            log = self.generation.log
             waiting = {name for name, line in lines.items() if b'["after",' in line}
             waiting |= {one.write.item for one in log if one.write.field == "after"}
             cycles = dependency_cycles(self.generation, waiting)

@@ -39,7 +39,8 @@ class ReplicaSync:
         self, engine: AsyncEngine, stored: StoredPlan, me: str, options: PlanOptions
     ) -> None:
         self._engine = engine
-        self.me, self._options = me, options
+        self.me = me
+        self._options = options
         self.cursor = stored.cursor
         self.replica = new_replica(me, stored.snapshot, options.window_ms)
         self.is_deleted = False
@@ -82,7 +83,8 @@ class ReplicaSync:
 
     async def trim(self) -> None:
         """Replaces the stream by a snapshot, unless another replica is doing so."""
-        base, snapshot_id = self.cursor.snapshot_id, new_id()
+        base = self.cursor.snapshot_id
+        snapshot_id = new_id()
         if not await self._engine.run(calls.begin_trim(self.cursor, snapshot_id)):
             return
         await self.receive()
@@ -145,7 +147,8 @@ class ReplicaSync:
 
     async def _follow(self, page: DeltaPage) -> None:
         if page.verdict == "deleted":
-            self.is_deleted, self.replica.read_only = True, "it was deleted"
+            self.is_deleted = True
+            self.replica.read_only = "it was deleted"
             raise self.deleted_error()
         if page.verdict == "missing":
             await self._engine.run(calls.create(self.cursor, self.cursor.id, self._options))
@@ -166,14 +169,16 @@ class ReplicaSync:
         stored = await storage.load(self._engine, found)
         if stored.cursor.snapshot_id != self.cursor.snapshot_id:
             self.replica.take_conflicts()  # the replica that trimmed has reported them
-            self._own_conflicts, self._other_conflicts = {}, {}
+            self._own_conflicts = {}
+            self._other_conflicts = {}
         self.replica.rebase(stored.snapshot, stored.deltas)
         self.cursor, self._reported = stored.cursor, set()
         self._stream_bytes = sum(map(len, stored.deltas))
 
     def _record_convergence(self, known: int) -> None:
         """Records how long the edits of others have taken that are in the log after `known`."""
-        now_ms, own = clock.redis_now_ms(), f"{self.replica.writer}#"
+        now_ms = clock.redis_now_ms()
+        own = f"{self.replica.writer}#"
         made_ms = {write.edit: write.at_ms for write in self.replica.generation.log[known:]}
         for edit, at_ms in made_ms.items():
             if not edit.startswith(own):

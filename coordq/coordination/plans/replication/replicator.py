@@ -56,7 +56,9 @@ class Replicator:
     """Keeps one replica and Redis up to date with each other."""
 
     def __init__(self, engine: AsyncEngine, steps: ReplicaSync) -> None:
-        self.engine, self.steps, self.replica = engine, steps, steps.replica
+        self.engine = engine
+        self.steps = steps
+        self.replica = steps.replica
         self.name = steps.cursor.name
         self.is_online = self.is_closed = False
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
@@ -65,7 +67,8 @@ class Replicator:
         self._edited, self._changed = asyncio.Event(), asyncio.Event()
         self._is_wake_pending = False
         self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
-        self._compared, self._compare_after = "", 0.0
+        self._compared = ""
+        self._compare_after = 0.0
         self._followed: ChangeBuffer | None = None
         runs = ItemRuns(engine, self.name, steps.cursor.shard)
         self.follower = RunFollower(self, runs)
@@ -192,7 +195,8 @@ class Replicator:
             if not self.replica.only_follows_tasks:
                 raise
         finally:
-            self.is_closed, self.is_online = True, False
+            self.is_closed = True
+            self.is_online = False
             if self._buffers:
                 self._fill_buffers()
             self._changed.set()
@@ -266,7 +270,8 @@ class Replicator:
             await _pause_after(began)
 
     async def _compare_digest(self) -> None:
-        began, position = clock.monotonic(), self.steps.cursor.position
+        began = clock.monotonic()
+        position = self.steps.cursor.position
         is_due = position != self._compared and began >= self._compare_after
         if is_due and await self._step(self.steps.compare_digest):
             self._compared = position

@@ -32,7 +32,8 @@ async def load(engine: AsyncEngine, at: PlanCursor) -> StoredPlan:
                 name=at.name,
             )
         if page.verdict != "read":
-            snapshot, deltas = await _read_snapshot(engine, at), []
+            snapshot = await _read_snapshot(engine, at)
+            deltas = []
         deltas += page.deltas
         if snapshot is None or len(snapshot) == at.snapshot_bytes:
             if at.is_at_end:

@@ -375,7 +375,8 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
                 the answer comes from the items alone.
         """
         if self._replicator.is_online:
-            runs, shard = await self._follow(), self._replicator.steps.cursor.shard
+            runs = await self._follow()
+            shard = self._replicator.steps.cursor.shard
             items = await self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
         else:
             items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}

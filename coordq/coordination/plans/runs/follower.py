@@ -28,7 +28,8 @@ class RunFollower:
 
     def __init__(self, replicator: Replicator, runs: ItemRuns) -> None:
         self.runs = runs
-        self._replicator, self._replica = replicator, replicator.replica
+        self._replicator = replicator
+        self._replica = replicator.replica
         self._lock = asyncio.Lock()
         self._cursor = 0.0
         self._started: set[str] = set()

@@ -17,7 +17,8 @@ from coordq.work.tasks.options import DURATION_MAX_S
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:
     """Returns what the fields of an item, and mean durations by task name, let expect."""
-    fraction, estimate_ms = item["progress"] / 100, item["estimate"] and 1000 * item["estimate"]
+    fraction = item["progress"] / 100
+    estimate_ms = item["estimate"] and 1000 * item["estimate"]
     whole_ms = durations_ms.get(str(item["task"] or ""), estimate_ms)
     left_ms = whole_ms and whole_ms * (1 - fraction)
     expected = ItemForecast(item["status"], fraction, estimate_ms, left_ms, tuple(item["after"]))

@@ -207,7 +207,8 @@ class VerdictsAPI(APIBase):
 
     def check_result(self, result: Any, request: VerdictRequest, task_id: str | None) -> Verdict:
         """Returns the verdict in a result, or raises InvalidInput."""
-        result, group = blobs.load_value(self._engine, result), request.quorum.group
+        result = blobs.load_value(self._engine, result)
+        group = request.quorum.group
         with suppress_errors("invalid-certificate"):  # the list may have just changed
             return request.verify(result, task_id, self.trusted_list(group))
         return request.verify(result, task_id, self.trusted_list(group, fresh=True))

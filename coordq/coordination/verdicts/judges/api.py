@@ -40,7 +40,8 @@ class AsyncJudgesAPI:
     """
 
     def __init__(self, consensus: AsyncConsensusAPI, namespace: str) -> None:
-        self._registry, self._namespace = consensus.internal, namespace
+        self._registry = consensus.internal
+        self._namespace = namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
 
     @classmethod
@@ -76,7 +77,8 @@ class AsyncJudgesAPI:
             InvalidInput: The list is forged, or older than one that this client has seen
                 (`invalid-judge-list`).
         """
-        path, register = _path(file), _register(group)
+        path = _path(file)
+        register = _register(group)
         known = self._latest.get((path, group))  # before the read, which another may overtake
         if path:
             found: JudgeList | None = await run_in_thread(lambda: read_judge_list(path))
@@ -225,7 +227,8 @@ class AsyncJudgesAPI:
         file: str | Path | None,
         change: Callable[[JudgeList, SigningKey], JudgeList],
     ) -> JudgeList:
-        path, operator = _path(file), await run_in_thread(lambda: read_key(key))
+        path = _path(file)
+        operator = await run_in_thread(lambda: read_key(key))
         known = self._latest.get((path, check_name("group", group)))
 
         def change_as_operator(found: JudgeList | None) -> JudgeList:

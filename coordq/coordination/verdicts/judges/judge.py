@@ -138,7 +138,8 @@ class Judge:
                     await self._use_list(latest)
             except CoordqError as error:
                 _log.warning("version %d of the list stays in use: %s", self._list.version, error)
-            now_ms, unwanted_at = clock.now_ms(), clock.monotonic() - UNWANTED_AFTER_S
+            now_ms = clock.now_ms()
+            unwanted_at = clock.monotonic() - UNWANTED_AFTER_S
             for decision_id, one in list(self._open.items()):
                 if one.machine.decision.expires_at_ms <= now_ms or one.asked_at < unwanted_at:
                     self._close(decision_id)
@@ -209,7 +210,8 @@ class Judge:
             return
         if one.timer is not None:
             one.timer.cancel()
-        one.wake_at_ms, one.timer = wake_at_ms, None
+        one.wake_at_ms = wake_at_ms
+        one.timer = None
         if wake_at_ms is not None:
             delay_s = max(1, wake_at_ms - clock.now_ms()) / 1000
             one.timer = asyncio.get_running_loop().call_later(delay_s, self._tick, one)
@@ -288,7 +290,8 @@ async def _run_until_signal(
 
 
 async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[Agent]) -> None:
-    key, namespace = read_key(key_file), settings.address.namespace
+    key = read_key(key_file)
+    namespace = settings.address.namespace
     async with AsyncExitStack() as stack:
         consensus = AsyncConsensusAPI(settings.consensus, settings.address)
         stack.push_async_callback(consensus.close)

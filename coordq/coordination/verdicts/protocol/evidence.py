@@ -35,7 +35,8 @@ class Evidence:
         Raises:
             InvalidInput: The evidence is not valid (`invalid-evidence`).
         """
-        judge, votes = judge_list.get(self.judge), (self.first, self.second)
+        judge = judge_list.get(self.judge)
+        votes = (self.first, self.second)
         context = vote_context(
             judge_list.namespace, judge_list.group, self.list_version, self.decision_id
         )

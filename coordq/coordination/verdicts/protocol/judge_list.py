@@ -306,7 +306,8 @@ class JudgeList(JSONFields):
         return judge
 
     def _check_enough_without(self, judge: JudgeInfo) -> None:
-        left, needed = len(self.active) - 1, 3 * self.faults + 1
+        left = len(self.active) - 1
+        needed = 3 * self.faults + 1
         if left < needed:
             raise Refused(
                 f"Without {judge.name!r} the group {self.group!r} would have {left} judges, and "

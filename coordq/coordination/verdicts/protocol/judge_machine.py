@@ -182,7 +182,8 @@ class JudgeMachine:
 
     def _view_has_failed(self) -> bool:
         """Whether it is of no use to wait for the time-out."""
-        decision, tally = self.decision, self.tally
+        decision = self.decision
+        tally = self.tally
         primary = decision.primary(self.view)
         return (
             len(tally.votes(Phase.REJECT, self.view)) > len(decision.judges) - decision.quorum
@@ -217,7 +218,8 @@ class JudgeMachine:
             if len(changes) < decision.quorum:
                 return True
             changes.sort(key=lambda change: -change.vote.prepared_view)
-            latest, proof = changes[0], tuple(one.vote for one in changes[: decision.quorum])
+            latest = changes[0]
+            proof = tuple(one.vote for one in changes[: decision.quorum])
             if latest.vote.prepared_view != NEVER:
                 self._sign(
                     Phase.PRE_PREPARE, latest.vote.digest, proof + latest.proof, latest.value
@@ -277,9 +279,12 @@ class JudgeMachine:
 
     def _apply(self, record: VoteMessage) -> VoteMessage:
         """Changes all state that safety needs, also after a restart. Returns what others get."""
-        vote, message = record.vote, record
+        vote = record.vote
+        message = record
         if vote.phase is Phase.VIEW_CHANGE:
-            self.view, self._signed, self._view_ends_ms = vote.view, {}, None
+            self.view = vote.view
+            self._signed = {}
+            self._view_ends_ms = None
             self._collect_view_change(record)
         elif vote.phase is Phase.COMMIT:
             self._prepared, message = record, VoteMessage(record.decision_id, vote)

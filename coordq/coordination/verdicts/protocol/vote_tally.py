@@ -112,9 +112,11 @@ class VoteTally:
 
     def dissent(self) -> tuple[Dissent, ...]:
         """Returns the answers and proposals that were not decided, and all rejections."""
-        decided, found = self._decided_digest(), []
+        decided = self._decided_digest()
+        found = []
         for vote in self._opinions():
-            name, value = self.decision.judges[vote.judge], self._values.get(vote.digest)
+            name = self.decision.judges[vote.judge]
+            value = self._values.get(vote.digest)
             if vote.phase is Phase.REJECT:
                 found.append(Dissent(name, "rejected", vote.view, value))
             elif vote.phase is Phase.ANSWER and vote.digest == NO_VALUE:
@@ -163,7 +165,8 @@ class VoteTally:
         return counted == vote or self.decision.is_authentic(vote)
 
     def _is_valid(self, message: VoteMessage) -> bool:
-        decision, vote = self.decision, message.vote
+        decision = self.decision
+        vote = message.vote
         fits_mode = (vote.phase is Phase.ANSWER) == (decision.mode == "equal")
         if message.decision_id != decision.id or not fits_mode or not self._is_authentic(vote):
             return False
@@ -177,12 +180,14 @@ class VoteTally:
 
     def _is_justified(self, proposal: VoteMessage) -> bool:
         """Whether a proposal cannot differ from a value that an earlier view may have decided."""
-        decision, vote = self.decision, proposal.vote
+        decision = self.decision
+        vote = proposal.vote
         if vote.digest == NO_VALUE and vote.view < len(decision.judges):
             return False  # every judge gets its turn before any may give up
         if vote.view == 0:
             return not proposal.proof
-        changes, prepares = proposal.proof[: decision.quorum], proposal.proof[decision.quorum :]
+        changes = proposal.proof[: decision.quorum]
+        prepares = proposal.proof[decision.quorum :]
         if not decision.is_quorum(changes, Phase.VIEW_CHANGE, vote.view):
             return False
         latest = max(changes, key=lambda change: change.prepared_view)

@@ -320,7 +320,8 @@ class AgentsAPI(APIBase):
         )
         task = query.task if similar_to == "" else check_name("task", similar_to)
         update_directory(self._engine, self.directory)
-        views, experience = self.directory.find_all(query), {}
+        views = self.directory.find_all(query)
+        experience = {}
         if task and views:
             experience = self._records.experience(self.directory, task)
         while True:

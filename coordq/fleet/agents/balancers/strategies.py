@@ -56,13 +56,16 @@ class RoundRobin(Balancer):
         self, candidates: Sequence[BalancerCandidate], now: float
     ) -> BalancerCandidate | None:
         """The next of these candidates."""
-        best, most, total = None, 0.0, 0.0
+        best = None
+        most = 0.0
+        total = 0.0
         for one in candidates:
             share = self._share(one, now)
             total += share
             credit = self._credit[one.name] = self._credit.get(one.name, 0.0) + share
             if best is None or credit > most:
-                best, most = one, credit
+                best = one
+                most = credit
         if best is not None:
             self._credit[best.name] = most - total
         return best
@@ -109,7 +112,8 @@ class ResponseTime(Balancer):
     def quantiles(self, name: str) -> dict[str, float] | None:
         """p50, p95 and p99 of an agent in the last minute, in ms; None when it had no calls."""
         with self._lock:
-            histogram, now = self._histograms.get(name), self._clock()
+            histogram = self._histograms.get(name)
+            now = self._clock()
             found = {
                 key: ms
                 for key, share in QUANTILES.items()
@@ -170,11 +174,13 @@ class TwoChoices(Balancer):
         amount = len(candidates)
         if amount <= 2:  # noqa: PLR2004 - two
             return candidates
-        first, second = self._rng.randrange(amount), self._rng.randrange(amount - 1)
+        first = self._rng.randrange(amount)
+        second = self._rng.randrange(amount - 1)
         return candidates[first], candidates[second + (second >= first)]
 
     def _cost(self, one: BalancerCandidate, now: float) -> tuple[float, int]:
-        busy, seen = self._busy(one), self._seen[one.name]
+        busy = self._busy(one)
+        seen = self._seen[one.name]
         ms = self._time(one.name, now)
         if ms is None:
             ms = UNKNOWN_MS if seen.in_flight else 0.0
@@ -243,7 +249,8 @@ class LatencyHistogram:
             counts[bucket] = counts.get(bucket, 0) + amount
         if not counts:
             return None
-        rank, seen = share * (sum(counts.values()) - 1), 0
+        rank = share * (sum(counts.values()) - 1)
+        seen = 0
         for bucket in sorted(counts):
             seen += counts[bucket]
             if seen > rank:
@@ -257,5 +264,6 @@ class LatencyHistogram:
         if age_s < self._window_s:
             return
         self._before = self._now if age_s < 2 * self._window_s else {}
-        self._now, self._since_s = {}, now_s
+        self._now = {}
+        self._since_s = now_s
         self._cached.clear()

@@ -30,7 +30,8 @@ class Delivery:
         ack: Callable[[EntryAck], None],
         prefetched: PrefetchedMessage,
     ) -> None:
-        self._buffer, self._ack = buffer, ack
+        self._buffer = buffer
+        self._ack = ack
         self._prefetched = prefetched
         self._replies = 0
         self._nonce = ""

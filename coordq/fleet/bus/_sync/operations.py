@@ -45,10 +45,12 @@ def delete_group(engine: Engine, name: str) -> None:
     for shard in range(engine.shards):
         known = engine.run(consumer_group.unsubscribe(shard, name)) or known
     for shard in range(engine.shards if known else 0):
-        cursor, pages = "c0", 0
+        cursor = "c0"
+        pages = 0
         while cursor and pages < CLEANUP_PAGES_MAX:
             swept = engine.run(cleanup(shard, cursor))
-            cursor, pages = swept.cursor, pages + 1
+            cursor = swept.cursor
+            pages = pages + 1
     if not known:
         raise _unknown(name)
 

@@ -64,7 +64,8 @@ def publish(
         numbers = [int(word) for word in b" ".join(reply[1]).split()]
         replies: list[PublishReply] = []
         for at, length in enumerate(run_lengths):
-            receivers, taken = numbers[2 * at], numbers[2 * at + 1]
+            receivers = numbers[2 * at]
+            taken = numbers[2 * at + 1]
             run = messages[len(replies) : len(replies) + length]
             if receivers == UNKNOWN:
                 replies += [PublishReply(message.id, 0, unknown=True) for message in run]

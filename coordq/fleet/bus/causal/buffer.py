@@ -209,7 +209,9 @@ class CausalBuffer(Generic[T]):
 
     def _newly_ready(self, stream: Stream) -> list[_WaitingMessage[T]]:
         """The messages whose last missing predecessor was in this stream."""
-        queue, last, candidates = self._waiting_for.get(stream, []), self._delivered[stream], []
+        queue = self._waiting_for.get(stream, [])
+        last = self._delivered[stream]
+        candidates = []
         while queue and queue[0][0] <= last:
             candidates.append(heappop(queue)[2])
         if not queue:

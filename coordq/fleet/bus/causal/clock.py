@@ -128,7 +128,8 @@ class CausalClock(NamedTuple):
             if self.number == other.number:
                 return CausalRelation.SAME
             return CausalRelation.BEFORE if self.number < other.number else CausalRelation.AFTER
-        is_before, is_after = _precedes(self, other), _precedes(other, self)
+        is_before = _precedes(self, other)
+        is_after = _precedes(other, self)
         if is_before or is_after:
             return CausalRelation.BEFORE if is_before else CausalRelation.AFTER
         is_open = is_before is None or is_after is None

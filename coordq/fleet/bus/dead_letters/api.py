@@ -25,7 +25,8 @@ class AsyncBusDeadLettersAPI(AsyncAPIBase):
         whole("limit", limit)
         found: list[DeadMessage] = []
         for shard in range(self._shards):
-            before, kept = "+", 0
+            before = "+"
+            kept = 0
             while kept < limit:
                 page = await self._engine.run(
                     calls.list_dead_letters(shard, before, limit=calls.PAGE_MAX)

@@ -84,7 +84,8 @@ class ListenerGroups:
         A message also waits for a version that may be restarting; a question does not, since its
         sender can be told. Calls at the same time share one request. Raises CoordqError.
         """
-        asked, can_wait = clock.monotonic(), not message.reply_to
+        asked = clock.monotonic()
+        can_wait = not message.reply_to
         key = shard, group, can_wait
         async with self._locks[shard]:
             if key not in self._live or self._live[key][0] <= asked:

@@ -51,7 +51,9 @@ class ReceivedEntryState:
         if verdict != self.verdict and _VERDICTS_BY_SEVERITY.index(
             verdict
         ) > _VERDICTS_BY_SEVERITY.index(self.verdict):
-            self.verdict, self.delay_ms, self.reason = verdict, delay_ms, reason
+            self.verdict = verdict
+            self.delay_ms = delay_ms
+            self.reason = reason
         return self.left == 0
 
 
@@ -89,7 +91,8 @@ class MessageClaim:
     def session_speaker(self) -> SessionSpeaker | None:
         """The handler's side of the session that the message belongs to; None without a session."""
         if self._speaker is None and self.message.turn:
-            name, session_id = self.entry.received.group[1:], self.message.channel[1:]
+            name = self.entry.received.group[1:]
+            session_id = self.message.channel[1:]
             self._speaker = SessionSpeaker(
                 session_id, name, key=self.id, acting=self.listener.agent.name, handles=self.message
             )
@@ -126,7 +129,9 @@ class MessageClaim:
 
     def holds(self) -> list[HeldResource]:
         """The resources that this handler holds while it runs, for finding cycles of questions."""
-        listener, message, group = self.listener, self.message, self.entry.received.group
+        listener = self.listener
+        message = self.message
+        group = self.entry.received.group
         members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
         holds = [HeldResource(message.id)] if self.needs_reply else []
         if message.turn:

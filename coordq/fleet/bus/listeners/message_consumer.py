@@ -266,7 +266,8 @@ class MessageConsumer:
 
     def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         received = one.entry.received
-        limits, route = consumer.limits[received.group], self.groups.routes[one.listener.name]
+        limits = consumer.limits[received.group]
+        route = self.groups.routes[one.listener.name]
         if route not in limits:  # the mailbox got another stand-in during the call
             limits[route] = self._dispatcher.room_of(one.listener)
         if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
@@ -280,7 +281,8 @@ class MessageConsumer:
         self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener
     ) -> None:
         """Leave a message in Redis until its listener has room, in this process or in another."""
-        received, route = entry.received, self.groups.routes[listener.name]
+        received = entry.received
+        route = self.groups.routes[listener.name]
         if received.group in consumer.limits:
             consumer.limits[received.group][route] = 0  # what is on its way must not overtake it
         target = _target(route, received.tried)
@@ -339,7 +341,8 @@ class MessageConsumer:
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, why: str
     ) -> None:
         """Make a dead letter of a message that no listener gets, and tell a sender who waits."""
-        why, group = why[:REASON_MAX], entry.received.group
+        why = why[:REASON_MAX]
+        group = entry.received.group
         _log.error("message %s of %s becomes a dead letter: %s", printable(message.id), group, why)
         self._end_message(consumer, entry, "d", reason=why)
         if not message.reply_to:

@@ -72,7 +72,8 @@ class ShardConsumer:
         self._engine = engine
         self._name = name
         self._groups = {version.group: version for version in groups.versions}
-        self._room_of, self._adopt_max_deliveries = room_of, groups.adopt_max_deliveries
+        self._room_of = room_of
+        self._adopt_max_deliveries = groups.adopt_max_deliveries
         self.limits: ListenerLimits = {}
         """How many messages of the current call each listener may get."""
         self._without_room: list[tuple[str, str]] = []
@@ -204,7 +205,8 @@ class ShardConsumer:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
-            batch, self._verdicts = self._verdicts[:SETTLED_MAX], self._verdicts[SETTLED_MAX:]
+            batch = self._verdicts[:SETTLED_MAX]
+            self._verdicts = self._verdicts[SETTLED_MAX:]
             flushes = 0 if self._verdicts else len(self._flushes)
             try:
                 await self._exchange(connection, batch, want)
@@ -342,7 +344,8 @@ class HeldMessages:
         pause_s = min(EXTEND_MAX_S, self._visibility_s / EXTENSIONS)
         while True:
             await asyncio.sleep(pause_s)
-            began, entries = clock.monotonic(), [*self._entries.values()]
+            began = clock.monotonic()
+            entries = [*self._entries.values()]
             try:
                 if entries:
                     async with asyncio.timeout(pause_s):

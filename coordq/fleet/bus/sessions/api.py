@@ -163,7 +163,9 @@ class AsyncSession(AsyncAPIBase):
         collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
         shard = shard_of(self.id)
         key = bus_keys.replies(keys.root(self._namespace, shard), sent.id)
-        deadline, after, read = monotonic() + limit_s, "0", sent.turn
+        deadline = monotonic() + limit_s
+        after = "0"
+        read = sent.turn
         with waiting():
             while True:
                 for turn in await self.transcript(after=read):

@@ -159,7 +159,8 @@ def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> 
         shard=shard_of(session_id),
     )
     requester = message.reply_to.partition(":")[2]
-    nonce, answers = f"reply:{message.id}:{digest(body)}", (requester, message.id, delivery)
+    nonce = f"reply:{message.id}:{digest(body)}"
+    answers = (requester, message.id, delivery)
     return append_turn(session_id, speaker, encoded, nonce=nonce, answers=answers)
 
 

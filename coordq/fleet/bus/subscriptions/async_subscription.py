@@ -66,7 +66,8 @@ class AsyncSubscription(AsyncAPIBase):
                     self._opened = True
         if not self._closed and (self._maintaining is None or self._maintaining.done()):
             self._has_prefetched = asyncio.Event()
-            method, every_s = weakref.WeakMethod(self._maintain), self._buffer.maintain_every_s()
+            method = weakref.WeakMethod(self._maintain)
+            every_s = self._buffer.maintain_every_s()
             self._maintaining = self._tasks.start(
                 _keep_maintained(method, self._has_prefetched, every_s)
             )

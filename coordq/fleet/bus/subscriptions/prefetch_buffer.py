@@ -124,7 +124,9 @@ class PrefetchBuffer:
         Returns for how many seconds to wait if nothing came.
         """
         wait_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S
-        want, first, shards = max(limit, self._batch_size()), self.next_shard, self.member.shards
+        want = max(limit, self._batch_size())
+        first = self.next_shard
+        shards = self.member.shards
         self._fetched = 0
         for shard in (*range(first, shards), *range(first)):
             if len(self.messages) >= limit:
@@ -149,7 +151,8 @@ class PrefetchBuffer:
 
     def take_ready(self, limit: int) -> list[PrefetchedMessage]:
         """Like `take`, but takes none if one needs a call to Redis, which is rare."""
-        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        found = list(islice(self.messages, limit))
+        stale_since = self.stale_since()
         for each in found:
             if each.entry.since < stale_since or each.entry.lost or not each.entry.given.counted:
                 return []
@@ -164,7 +167,8 @@ class PrefetchBuffer:
 
         Each counts as delivered, and has its whole visibility timeout left.
         """
-        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        found = list(islice(self.messages, limit))
+        stale_since = self.stale_since()
         unsure = [
             each.entry
             for each in found
@@ -217,7 +221,8 @@ class PrefetchBuffer:
     def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
         """Keeps fetched messages. Returns how to settle entries that cannot be read."""
         unreadable: list[ReceivedEntry] = []
-        now, accept = monotonic(), self.accept
+        now = monotonic()
+        accept = self.accept
         for given in fetched.entries:
             entry = EntryAck(given, shard, 1, now)
             try:

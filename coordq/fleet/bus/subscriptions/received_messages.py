@@ -45,7 +45,8 @@ class EntryAck:
 
     def undo(self) -> None:
         """Reopens the entry, because Redis was not told."""
-        self.open_messages, self.settled = max(1, self.open_messages + 1), False
+        self.open_messages = max(1, self.open_messages + 1)
+        self.settled = False
 
     def finish(self) -> bool:
         """Settles the entry. Returns False if it was settled before."""

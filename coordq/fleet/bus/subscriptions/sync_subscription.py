@@ -111,7 +111,8 @@ class Subscription(APIBase):
 
     def _take_or_fetch(self, limit: int, settled: Settled) -> tuple[list[PrefetchedMessage], float]:
         """Returns messages, and for how many seconds to wait if there is none."""
-        buffer, wait_s = self._buffer, 0.0
+        buffer = self._buffer
+        wait_s = 0.0
         if not buffer.messages:
             wait_s = buffer.fetch(limit, settled)
         elif settled:

@@ -183,7 +183,8 @@ def _sides(word: str) -> tuple[tuple[int, int], ...]:
 
 def _sides_differ(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
     """Whether two texts take different sides of an opposite that both mention."""
-    mine, theirs = _by_line(one), _by_line(other)
+    mine = _by_line(one)
+    theirs = _by_line(other)
     return any(mine[line] != theirs[line] for line in mine.keys() & theirs.keys())
 
 

@@ -22,7 +22,8 @@ def observation_gap(gap: ObservationGap, *, leader: str, reachable: int) -> list
 
     reachable: how many workers could be reached before.
     """
-    workers, lasted = pluralize(reachable, "worker"), format_duration(gap.ms)
+    workers = pluralize(reachable, "worker")
+    lasted = format_duration(gap.ms)
     if gap.kind == "outage":
         what = f"Redis was unreachable for {lasted}, for this supervisor and for {workers}"
         if gap.moved:

@@ -252,7 +252,8 @@ class FailureDetector:
         gap: ObservationGap,
         found: DetectorResult,
     ) -> None:
-        silence_ms, worker.last_seen_ms = last_seen_ms - worker.last_seen_ms, last_seen_ms
+        silence_ms = last_seen_ms - worker.last_seen_ms
+        worker.last_seen_ms = last_seen_ms
         if gap.kind == "none":
             worker.history.record(silence_ms)
         if worker.member.health is WorkerHealth.SUSPECT:

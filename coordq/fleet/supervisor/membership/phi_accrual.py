@@ -138,7 +138,8 @@ class FlapDamper:
 
     def recover(self, now_ms: int) -> bool:
         """Count a recovery; true when flapping begins."""
-        self._penalty, self._at_ms = self.penalty(now_ms) + 1, now_ms
+        self._penalty = self.penalty(now_ms) + 1
+        self._at_ms = now_ms
         began = not self.flapping and self._penalty > FLAPPING - 0.5
         self.flapping = self.flapping or began
         return began

@@ -214,7 +214,8 @@ def _with_health(member: Member, data: FleetData, *, led: bool) -> TrackedWorker
 
 
 def _worker(one: TrackedWorker, now_ms: int) -> WorkerStatus:
-    member, silence_ms = one.member, max(0, one.silence_ms(now_ms))
+    member = one.member
+    silence_ms = max(0, one.silence_ms(now_ms))
     return WorkerStatus(
         name=member.name,
         zone=member.zone,

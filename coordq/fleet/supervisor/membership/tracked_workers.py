@@ -137,7 +137,8 @@ class TrackedWorkers:
 
         Returns which workers are alive after all, and which somebody else has forgotten.
         """
-        alive, unknown = [], []
+        alive = []
+        unknown = []
         for name, answer in answers.items():
             verb, _ = self._changes.pop(name)
             if answer == "alive":

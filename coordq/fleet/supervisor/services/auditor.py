@@ -44,7 +44,8 @@ class Auditor(ShardService):
         if shard not in self._waited:
             self._waited.add(shard)
             return min(self._every_s, FIRST_S)
-        began, logged = clock.monotonic(), 0
+        began = clock.monotonic()
+        logged = 0
 
         async def after_step(report: AuditReport) -> None:
             nonlocal began, logged

@@ -43,7 +43,9 @@ class Janitor(ShardService):
     async def remove_queues(self, term: LeadershipTerm) -> float:
         """Remove the queues that no worker serves, and that are unused on all shards."""
         call = partial(remove_unused_queues, unused_ms=self._unused_ms, epoch=term.epoch)
-        workers, shards, removed = await read_workers(term.engine), range(term.shards), 0
+        workers = await read_workers(term.engine)
+        shards = range(term.shards)
+        removed = 0
         served = {name for worker in workers for name in worker.info.get("queues", ())}
         for names in chunks(sorted(set(await queue_names(term.engine)) - served), 100):
             unused = set.intersection(*[await term.run(call(at, "find", names)) for at in shards])

@@ -53,7 +53,8 @@ class Scheduler(ShardService):
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Fire what is due on a shard; returns the seconds until something else is."""
-        still_due, pause_s = 0, CHECK_S
+        still_due = 0
+        pause_s = CHECK_S
         while True:
             # what was fired is not found again: skip only what stays due
             seen = await term.run(calls.get_due_schedules(shard, offset=still_due))

@@ -25,7 +25,8 @@ class SettingsSync(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Repairs the copy, or waits for a change."""
-        fleet, version = term.store, self._version
+        fleet = term.store
+        version = self._version
         assert fleet is not None
         if version and (await term.run(get_binding())).copied == version:
             key = fleet.key("settings")

@@ -130,7 +130,8 @@ class WorkerMonitor(LeaderService):
         if found.members_changed:
             await self._read_members(term, detector)
             return AGAIN_S
-        self._detector, self._own_ms = detector, snapshot.now_ms
+        self._detector = detector
+        self._own_ms = snapshot.now_ms
         self._wanted = (self._wanted - set(wanted)) | found.info_needed
         await self._apply(term, detector, snapshot, found)
         busy_s = clock.thread_time() - began

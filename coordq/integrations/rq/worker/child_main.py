@@ -143,9 +143,11 @@ class ChildWorker(ClaimingWorker):
 
     def execute_job(self, job: Job, queue: Queue) -> None:
         """Run a job, and log its success here: a horse must copy each page that it touches."""
-        began, succeeded = clock.monotonic(), self.claims.succeeded
+        began = clock.monotonic()
+        succeeded = self.claims.succeeded
         super().execute_job(job, queue)
-        took_s, has_succeeded = clock.monotonic() - began, self.claims.succeeded > succeeded
+        took_s = clock.monotonic() - began
+        has_succeeded = self.claims.succeeded > succeeded
         metrics.record_run(TASK_NAME, "succeeded" if has_succeeded else "failed", took_s)
         if has_succeeded:
             _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, took_s)
@@ -166,9 +168,12 @@ class RQChildMain:
     """One child process, from its settings to its exit. Raises CoordqError, RedisError."""
 
     def __init__(self, start: ChildStart, engine: Engine) -> None:
-        settings, rq = start.settings, start.settings.rq
+        settings = start.settings
+        rq = start.settings.rq
         assert rq is not None
-        self._start, self._settings, self._rq = start, settings, rq
+        self._start = start
+        self._settings = settings
+        self._rq = rq
         self.flask_path = rq.flask
         engine.ignore_forks()
         self._claims = JobClaims(

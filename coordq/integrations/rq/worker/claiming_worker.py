@@ -130,8 +130,10 @@ class ClaimingWorker(_RQWorker):
     ) -> tuple[Job, Queue] | None:
         """Claim a job. timeout: None in a burst, which does not wait."""
         idle_s = 0 if timeout is None else math.inf if max_idle_time is None else max_idle_time
-        give_up_at, outage = clock.monotonic() + idle_s, OutageLog(_log)
-        beat_at, was_woken = clock.monotonic() + self.dequeue_timeout / 3, False
+        give_up_at = clock.monotonic() + idle_s
+        outage = OutageLog(_log)
+        beat_at = clock.monotonic() + self.dequeue_timeout / 3
+        was_woken = False
         while not self._stop_requested:
             try:
                 if clock.monotonic() >= beat_at:
@@ -299,7 +301,8 @@ class ClaimingWorker(_RQWorker):
 
     def monitor_work_horse(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
         """Wait for the horse. If it was killed for a timeout, a new horse fails the job."""
-        run, execution = self._run_of(job), self.execution
+        run = self._run_of(job)
+        execution = self.execution
         while True:
             try:
                 super().monitor_work_horse(job, queue, *args, **kwargs)
@@ -320,7 +323,8 @@ class ClaimingWorker(_RQWorker):
 
     def _prepare_timeout(self, run: JobRun) -> None:
         """Let the job raise its timeout, so that RQ's own code calls callbacks and handlers."""
-        job, started_at = run.job, run.job.started_at
+        job = run.job
+        started_at = run.job.started_at
 
         def perform() -> NoReturn:
             job.started_at = started_at
@@ -331,7 +335,9 @@ class ClaimingWorker(_RQWorker):
         job.perform = perform  # type: ignore[method-assign]
         if horse.stage() is horse.Stage.FAILING:
             job._failure_callback = None  # type: ignore[assignment] # noqa: SLF001 - it has blocked
-        run.kill_reason, run.horse_died, run.timeouts = "", False, run.timeouts + 1
+        run.kill_reason = ""
+        run.horse_died = False
+        run.timeouts = run.timeouts + 1
 
     def wait_for_horse(self) -> Any:
         """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
@@ -380,7 +386,8 @@ class ClaimingWorker(_RQWorker):
 
         The commit is fenced too, but callbacks come before it, and so do some of RQ's writes.
         """
-        run, outage = self._run_of(job), OutageLog(_log, where=f" (job {job.id})")
+        run = self._run_of(job)
+        outage = OutageLog(_log, where=f" (job {job.id})")
         if run is not None and run.redis_failed:
             raise CommitRefused
         if job.get_status(refresh=False) == JobStatus.FAILED:
@@ -446,7 +453,8 @@ class ClaimingWorker(_RQWorker):
 
     def _explain_failure(self, run: JobRun, text: str) -> str:
         """Set the outcome of a run that has failed; returns the text for RQ's records."""
-        job, error = run.job, run.error or ChildProcessError(text)
+        job = run.job
+        error = run.error or ChildProcessError(text)
         if run.kill_reason == "timeout":
             error = JobTimeoutException(BLOCKED)
             text = f"JobTimeoutException: {error}"
@@ -461,7 +469,9 @@ class ClaimingWorker(_RQWorker):
 
     def return_to_rq(self, run: JobRun) -> None:
         """Put a job at the front of its queue again, where RQ's own workers find it too."""
-        job, queue, status = run.job, run.queue, run.job.get_status()
+        job = run.job
+        queue = run.queue
+        status = run.job.get_status()
         lost = RunLost() if status.value in WAITING else None
         with self.connection.pipeline() as transaction:
             returned = outcomes.cancelled(RETURNED, "its worker shut down")

@@ -24,7 +24,8 @@ def find_sqlalchemy_pools() -> list[Any]:
 def close_connections(sqlalchemy_pools: list[Any]) -> None:
     """Close Django's connections and pools, whoever has set Django up, and those of SQLAlchemy."""
     closers: list[Callable[[], object]] = [pool.dispose for pool in sqlalchemy_pools]
-    database, conf = sys.modules.get("django.db"), sys.modules.get("django.conf")
+    database = sys.modules.get("django.db")
+    conf = sys.modules.get("django.conf")
     if database is not None and (conf is None or conf.settings.configured):
         for connection in database.connections.all():
             closers += [connection.close, getattr(connection, "close_pool", connection.close)]

@@ -30,9 +30,11 @@ def find_url(settings: RQSettings, given_url: str | None, namespace: str | None)
     Raises InvalidSetting unless all queues are there; InvalidOption; the errors of `open_engine`.
     """
     application.preload(settings)
-    option, read = ("--rq-flask", frameworks.flask_queues)
+    option = "--rq-flask"
+    read = frameworks.flask_queues
     if settings.django:
-        option, read = ("--rq-django", frameworks.django_queues)
+        option = "--rq-django"
+        read = frameworks.django_queues
     project = settings.django or settings.flask
     queues = application.load(option, project, lambda _: read(settings)) or []
     url = url_of(queues[0].connection) if queues and given_url is None else given_url

@@ -139,7 +139,8 @@ class JobClaims:
 
     def renew_started(self, queue: Queue) -> None:
         """Keep RQ from failing the jobs of a queue that wait to run again."""
-        prefix, key = queue.job_class.redis_job_namespace_prefix, queue.started_job_registry.key
+        prefix = queue.job_class.redis_job_namespace_prefix
+        key = queue.started_job_registry.key
         while self._engine.run(calls.renew_started(prefix, key)):
             pass
 
@@ -207,7 +208,8 @@ class JobClaims:
 
     def write_counters(self) -> None:
         """Write what was done into the claim table, for the parent's heartbeats."""
-        table, counters = self.claim_table, self._counters[TASK_NAME]
+        table = self.claim_table
+        counters = self._counters[TASK_NAME]
         running = [] if self.held is None else [self._claimed_at]
         self._times.write(table, running)
         self._counters.write(table, [TASK_NAME] * len(running))

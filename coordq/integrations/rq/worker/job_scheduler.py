@@ -88,7 +88,8 @@ class JobScheduler:
 
     def _enqueue_due(self, queue: Queue) -> int:
         """Returns how many jobs were due. Raises WatchError if the lock or a job has changed."""
-        registry, prefix = queue.scheduled_job_registry, queue.job_class.redis_job_namespace_prefix
+        registry = queue.scheduled_job_registry
+        prefix = queue.job_class.redis_job_namespace_prefix
         due: Any = queue.connection.zrangebyscore(registry.key, 0, current_timestamp(), 0, PAGE)
         if not due:
             return 0

@@ -142,7 +142,8 @@ def _remove_earlier_executions(job: Job, queue: Queue) -> bool:
 
     Returns whether there was a run whose end nobody has recorded, and that nobody has cancelled.
     """
-    status, is_lost = job.get_status(refresh=False), False
+    status = job.get_status(refresh=False)
+    is_lost = False
     since = job.enqueued_at if status == JobStatus.STARTED else None
     started = {entry.decode() for entry in _started_entries(job, queue)}
     # RQ raises ValueError for an execution that ends while it is read.
@@ -162,11 +163,13 @@ def _started_entries(job: Job, queue: Queue) -> list[bytes]:
 
 def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
     """Remove what an interrupted run has left, and note it among the job's results."""
-    worker, is_exhausted = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
+    worker = job.worker_name or "unknown"
+    is_exhausted = claim.crashes >= attempts_of(claim)
     is_failed = job.get_status(refresh=False) == JobStatus.FAILED
     if is_exhausted and is_failed and job.id in queue.failed_job_registry:
         raise JobNotWanted("RQ has failed it as abandoned")
-    started, entries = queue.started_job_registry.key, _started_entries(job, queue)
+    started = queue.started_job_registry.key
+    entries = _started_entries(job, queue)
     own_entry = started_entry(job.id, claim).encode()
     was_started = claim.crashes > 0 or any(entry != own_entry for entry in entries)
     with queue.connection.pipeline() as transaction:

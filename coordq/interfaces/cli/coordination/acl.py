@@ -58,7 +58,8 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
     from coordq.coordination.verdicts.judges.acl import judge_acl
     from coordq.engine.schema import read_info
 
-    client, password = cli.client, secrets.token_hex(24)
+    client = cli.client
+    password = secrets.token_hex(24)
     version = read_info(client.engine.execute_if_allowed(0, "INFO")).get("redis_version", "7")
     database = int(client.engine.address.options.get("db", 0))
     words = judge_acl(
@@ -92,7 +93,8 @@ def _judge_url(url: str, login: str, database: int) -> str:
     scheme, _, rest = url.partition("://")
     place = rest.partition("?")[0].rpartition("@")[2]
     if not scheme.startswith("redis"):
-        scheme, place = "redis", "HOST:PORT"
+        scheme = "redis"
+        place = "HOST:PORT"
     if scheme in ("redis", "rediss"):  # the query may have named the database
         place = f"{place.partition('/')[0]}/{database}"
     return f"{scheme}://{login}@{place}"

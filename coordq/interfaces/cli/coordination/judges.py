@@ -233,7 +233,8 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
     from coordq.coordination.verdicts.protocol.certificate import Certificate
     from coordq.coordination.verdicts.protocol.evidence import Evidence
 
-    data, judges = _read(document), _trusted_list(cli, **options)
+    data = _read(document)
+    judges = _trusted_list(cli, **options)
     if "judge" in parse_object(data):
         evidence = Evidence.decode(data)
         evidence.verify(judges)
@@ -248,7 +249,8 @@ def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) ->
 
 
 def _print_certificate(cli: GlobalOptions, certificate: Certificate) -> None:
-    decision, value = certificate.decision, certificate.value
+    decision = certificate.decision
+    value = certificate.value
     facts = {
         "valid": "certificate",
         "task": decision.task,

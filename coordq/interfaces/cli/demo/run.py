@@ -86,19 +86,24 @@ class _DemoRun:
     def __init__(
         self, stack: ExitStack, screen: Screen, files: list[Path], url: str | None, processes: int
     ) -> None:
-        self.screen, self.files = screen, files
+        self.screen = screen
+        self.files = files
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coordq-demo-")))
         stack.callback(_wait_gone, folder / "redis" / "start.lock")
-        url, namespace = url or f"embedded://{folder / 'redis'}", f"demo-{os.getpid()}"
+        url = url or f"embedded://{folder / 'redis'}"
+        namespace = f"demo-{os.getpid()}"
         screen.say(f"starting a worker with {processes} child processes")
         self.client = stack.enter_context(coordq.connect(url, namespace=namespace))
         self.url, self.worker = url, DemoWorker(url, namespace, folder, processes)
         stack.callback(self.worker.end)
-        self.history, self.cursor, self.killed_ms = TaskHistory(frozenset()), "0", 0
+        self.history = TaskHistory(frozenset())
+        self.cursor = "0"
+        self.killed_ms = 0
 
     def serve_dashboard(self, stack: ExitStack, *, required: bool) -> str:
         """Print and return the link to the flows. Raises InvalidSetting if a required one fails."""
-        environment, namespace = settings.environment(COORDQ_URL=self.url), self.client.namespace
+        environment = settings.environment(COORDQ_URL=self.url)
+        namespace = self.client.namespace
         process, said = stack.enter_context(
             running_dashboard(environment, "--namespace", namespace)
         )
@@ -144,13 +149,15 @@ class _DemoRun:
 
         audits: when half of these tasks have ended, a child process is killed.
         """
-        ended, since = 0, clock.monotonic()
+        ended = 0
+        since = clock.monotonic()
         total = len(self.history.ids)
         while ended < total and clock.monotonic() - since < STALL_S:
             time.sleep(POLL_S)
             self._read_events()
             if len(self.history.ends) != ended:
-                ended, since = len(self.history.ends), clock.monotonic()
+                ended = len(self.history.ends)
+                since = clock.monotonic()
                 self.screen.update(ended, total)
             done = sum(one in audits for one in self.history.ends)
             if audits and not self.killed_ms and done >= len(audits) // 2:

@@ -77,7 +77,8 @@ def _bar(total: int) -> Progress:
 
 def show_report(report: dict[str, Any]) -> None:
     """Print the report as text."""
-    totals, root = report["totals"], report["folder"]
+    totals = report["totals"]
+    root = report["folder"]
     if totals is None:
         print_text("", "No report: tasks were lost.", "", _delivery_line(report["delivery"]))
         return

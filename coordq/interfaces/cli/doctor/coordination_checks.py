@@ -104,11 +104,13 @@ def check_judges(client: Client) -> Iterator[DoctorFinding]:
     from coordq.coordination.verdicts.judges.files import read_judge_list
 
     judges = client.judges.list(read_judge_list(file).group)
-    admitted, needed = len(judges.active), 3 * judges.faults + 1
+    admitted = len(judges.active)
+    needed = 3 * judges.faults + 1
     grade: Grade = "ok"
     message = f"version {judges.version} of the list: {admitted} admitted, {needed} needed"
     if admitted < needed:
-        grade, message = "bad", f"{message}. Run: coordq judges admit"
+        grade = "bad"
+        message = f"{message}. Run: coordq judges admit"
     elif settings.get("OPERATOR_PUBLIC_KEY") is None:
         grade = "warn"
         message += ". Whoever can write the file chooses the judges: set COORDQ_OPERATOR_PUBLIC_KEY"
@@ -152,7 +154,8 @@ def check_cold_store(client: Client) -> Iterator[DoctorFinding]:
         grade = "warn"
         message = f"{status.warm:,} entries are still warm: see the supervisor's log; {message}"
     elif status.identity == IN_REDIS and chosen.store is not None:
-        grade, message = "warn", f"the fleet does not use {chosen.shown} yet: {message}"
+        grade = "warn"
+        message = f"the fleet does not use {chosen.shown} yet: {message}"
     elif chosen.store is None:
         grade = "warn" if status.dropped else "info"
     yield finding("cold-store", grade, one_line(message), warm=status.warm, dropped=status.dropped)

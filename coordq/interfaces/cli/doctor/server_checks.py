@@ -155,7 +155,8 @@ def _eviction(info: dict[str, str]) -> DoctorFinding:
 
 
 def _memory(info: dict[str, str]) -> DoctorFinding:
-    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+    used = int(info.get("used_memory", 0))
+    limit = int(info.get("maxmemory", 0))
     if not limit:
         message = f"{format_size(used)} used; without a limit, Redis can fill the machine's memory"
         return finding("memory", "ok", message, used=used, limit=0)
@@ -266,10 +267,8 @@ def _check_claims(client: Client) -> Iterator[DoctorFinding]:
 def _check_queues(client: Client) -> Iterator[DoctorFinding]:
     stats = client.stats()
     problems = "; ".join(_queue_problems(stats))
-    queues, dead = (
-        pluralize(len(stats.queues), "queue"),
-        pluralize(stats.dead_letters, "dead letter"),
-    )
+    queues = pluralize(len(stats.queues), "queue")
+    dead = pluralize(stats.dead_letters, "dead letter")
     grade: Grade = "warn" if problems else "ok"
     yield finding("queues", grade, problems or f"{queues}, {dead}", dead=stats.dead_letters)
 
@@ -283,7 +282,8 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
         elif queue.ready and queue.name not in {*served, PLAN_ITEMS_QUEUE}:
             yield f"no worker runs tasks of {queue.name}, which has {ready}"
         if queue.is_full:
-            waiting, high = format_number(queue.backlog), format_number(queue.max_backlog)
+            waiting = format_number(queue.backlog)
+            high = format_number(queue.max_backlog)
             yield f"{queue.name} is full: {waiting} of {high} tasks"
 
 

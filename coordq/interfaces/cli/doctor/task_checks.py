@@ -97,7 +97,8 @@ def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
 
 def check_schedules(client: Client) -> Iterator[DoctorFinding]:
     """Reports schedules that do not fire, or whose task no live worker can run."""
-    views, workers = client.schedules.list(), client.workers.list()
+    views = client.schedules.list()
+    workers = client.workers.list()
     claimants = active_claimants(client.engine)
     problems: dict[str, list[str]] = {}
     for view in views:

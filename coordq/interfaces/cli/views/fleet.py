@@ -53,7 +53,8 @@ def _leader(status: FleetStatus) -> Cell:
         )
     if leader is None:
         return Cell("no leader: workers recover by themselves; start `coordq supervisor`", "yellow")
-    since, lease = format_age(leader.since_ms, status.now_ms), format_duration(leader.lease_left_ms)
+    since = format_age(leader.since_ms, status.now_ms)
+    lease = format_duration(leader.lease_left_ms)
     return Cell(f"{leader.name}, epoch {leader.epoch}, for {since}, lease {lease} left")
 
 

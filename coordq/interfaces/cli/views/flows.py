@@ -51,7 +51,8 @@ def outcome_counts(flow: FlowView) -> str:
         "skipped": flow.skipped,
     }
     each = ", ".join(f"{format_number(amount)} {how}" for how, amount in counts.items() if amount)
-    ended, total = format_number(flow.total - flow.left), format_number(flow.total)
+    ended = format_number(flow.total - flow.left)
+    total = format_number(flow.total)
     return f"{ended} of {total} have ended{each and ': '}{each}"
 
 

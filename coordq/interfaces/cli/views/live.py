@@ -94,7 +94,8 @@ class TerminalDashboard:
 
 def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
     """Numbers as a row of bars; the highest number has full height."""
-    bars, top = (_ASCII_BARS if ascii_only else _BARS), max(numbers, default=0)
+    bars = _ASCII_BARS if ascii_only else _BARS
+    top = max(numbers, default=0)
     steps = len(bars) - 1
     return "".join(bars[ceil(number / top * steps) if top else 0] for number in numbers)
 

@@ -203,7 +203,8 @@ def _cut_or_wrap(cell: str | Cell, width: int, *, truncate: bool) -> RenderableT
     from rich.cells import cell_len, chop_cells, set_cell_size
     from rich.console import Group
 
-    text, style = _shown(cell), cell.style if isinstance(cell, Cell) else ""
+    text = _shown(cell)
+    style = cell.style if isinstance(cell, Cell) else ""
     lines = [text]
     if cell_len(text) > width:
         lines = [set_cell_size(text, width - 1) + "…"] if truncate else chop_cells(text, width)

@@ -74,7 +74,8 @@ def note(error: dict[str, Any] | None, worker: str | None) -> str:
 
 def error_line(error: dict[str, Any]) -> str:
     """An error on one line: `timeout: TimeoutError: took too long`."""
-    reason, kind = error.get("reason"), error.get("type")
+    reason = error.get("reason")
+    kind = error.get("type")
     head = ": ".join(dict.fromkeys(str(word) for word in (reason, kind) if word))
     return one_line(f"{head}: {error.get('message', '')}")
 

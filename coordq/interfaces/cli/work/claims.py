@@ -84,7 +84,8 @@ def beat_command(
     if done is not None or total is not None or message or blocker:
         if done is None:
             before = cli.client.tasks.progress(task.id) or {}
-            done, total = before.get("done", 0), before.get("total") if total is None else total
+            done = before.get("done", 0)
+            total = before.get("total") if total is None else total
         solutions = task.progress(done, total, message, blockers=blocker)
     task.beat(lease)
     advice = {"solutions": [one.to_json() for one in solutions]} if blocker else {}

@@ -70,7 +70,8 @@ def _confirmed(
     cli: GlobalOptions, action: str, ids: tuple[str, ...], *, all: bool, yes: bool, **options: Any
 ) -> dict[str, Any]:
     """Counts the selected dead letters and asks for confirmation. Returns the client's options."""
-    dry_run, filters = options.pop("dry_run"), read_filters(cli, options)
+    dry_run = options.pop("dry_run")
+    filters = read_filters(cli, options)
     check_selection(ids, filtered=all or bool(filters))
     filters = filters if yes or ids else until_now(cli, filters)
     count = len(set(ids)) or cli.client.dead_letters.count(**filters)

@@ -144,7 +144,8 @@ def _watch_live(worker: Process, others: list[Process], client: Client) -> None:
     from coordq.interfaces.cli.views.console import EscapingConsole
     from coordq.interfaces.cli.views.live import QUIT_KEYS, TerminalDashboard, keys_pressed
 
-    dashboard, screen = TerminalDashboard(client), EscapingConsole()
+    dashboard = TerminalDashboard(client)
+    screen = EscapingConsole()
     print_above = partial(screen.print, markup=False, soft_wrap=True)
     with keys_pressed() as key, Live(dashboard.draw(), console=screen, auto_refresh=False) as live:
         threads = [

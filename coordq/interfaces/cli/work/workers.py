@@ -77,8 +77,10 @@ def _print_sent(cli: GlobalOptions, name: str, command: str, effect: str) -> Non
 def _print_workers(cli: GlobalOptions) -> None:
     from coordq.work.tasks.queues.calls import WorkerView
 
-    workers, status = cli.client.workers.list(), cli.client.fleet.status()
-    notes, listed = worker_notes(status), {worker.name for worker in workers}
+    workers = cli.client.workers.list()
+    status = cli.client.fleet.status()
+    notes = worker_notes(status)
+    listed = {worker.name for worker in workers}
     workers += [  # they run too, but Redis has no info of them
         WorkerView(one.name, one.silence_ms, {"state": "cut-off", "zone": one.zone})
         for one in status.workers

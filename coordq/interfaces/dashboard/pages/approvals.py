@@ -10,7 +10,8 @@ from coordq.interfaces.dashboard.page import Action, Context, Page, Visit
 
 
 def _approvals(visit: Visit) -> Context:
-    requests, flows = visit.slice(visit.shared(visit.client.tasks.approvals)), {}
+    requests = visit.slice(visit.shared(visit.client.tasks.approvals))
+    flows = {}
     for flow_id in {request.flow_id for request in requests.rows if request.flow_id}:
         with suppress(FlowNotFound):
             flows[flow_id] = visit.client.flows.get(flow_id, steps=False).name
@@ -19,7 +20,8 @@ def _approvals(visit: Visit) -> Context:
 
 def _answer(visit: Visit) -> str:
     """Answers the request that the user has seen, and no later one of the same task."""
-    tasks, form = visit.client.tasks, visit.params
+    tasks = visit.client.tasks
+    form = visit.params
     is_approved = form["answer"] == "approve"
     answer = tasks.approve if is_approved else tasks.reject
     answer(form["id"], request=form["request"], note=form["note"], by=visit.user)

@@ -27,7 +27,8 @@ def _dead_letters(visit: Visit) -> Context:
 
 def _find(visit: Visit) -> Context:
     """Reads the groups; if one group is chosen, also a page of its tasks."""
-    letters, filters = visit.client.dead_letters, _filters(visit)
+    letters = visit.client.dead_letters
+    filters = _filters(visit)
     groups = letters.groups(**filters)
     found = {"groups": visit.slice(groups), "total": sum(group.count for group in groups)}
     if "group" not in filters:

@@ -32,7 +32,8 @@ def _flow(visit: Visit) -> Context:
     group = next((node for node in boxes if params["group"] in node.members), None)
     steps = [flow.by_id[one] for one in group.members] if group else flow.steps
     steps = [step for step in steps if visit.matches(step.key, step.name)]
-    held, counts = _held_step(flow), Counter[str](step.state for step in steps)
+    held = _held_step(flow)
+    counts = Counter[str](step.state for step in steps)
     states = sorted({*counts, params["state"]} - {""})
     tabs = {state: f"{state.capitalize()} {counts[state]:,}" for state in states}
     return {

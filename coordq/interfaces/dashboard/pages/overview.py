@@ -19,7 +19,8 @@ LATEST_FLOWS: Final = 5
 
 
 def _overview(visit: Visit) -> Context:
-    client, minutes = visit.client, 24 * 60 if visit.params["range"] == "day" else 60
+    client = visit.client
+    minutes = 24 * 60 if visit.params["range"] == "day" else 60
     stats = visit.shared(stats_with_jobs, client)
     waiting = [one for one in stats.queues if one.ready or one.paused or one.max_backlog]
     waiting.sort(key=lambda queue: -(queue.oldest_ready_ms or 0))

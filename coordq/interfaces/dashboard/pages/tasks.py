@@ -67,7 +67,8 @@ def _oldest(visit: Visit, queue: str) -> Context:
 
 def _task(visit: Visit) -> Context:
     """Reads a task. People paste any id here, so it also looks for a flow and for a job of RQ."""
-    client, task_id = visit.client, visit.params["id"].strip()
+    client = visit.client
+    task_id = visit.params["id"].strip()
     try:
         task = client.tasks.get(task_id, load_blobs=False)
     except TaskNotFound as error:
@@ -127,7 +128,8 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
 
 
 def _task_as_json(visit: Visit) -> Context:
-    tasks, task_id = visit.client.tasks, visit.params["id"]
+    tasks = visit.client.tasks
+    task_id = visit.params["id"]
     task = tasks.get(task_id, load_blobs=False).to_json()
     return task | {"steps": tasks.steps(task_id, load_blobs=False), "log": tasks.logs(task_id)}
 
@@ -137,11 +139,14 @@ def _output(visit: Visit) -> Context:
 
     The text is None when a step runs again, which withdraws its chunks from that index on.
     """
-    cursor, items, has_ended = visit.params["after"], [], False
+    cursor = visit.params["after"]
+    items = []
+    has_ended = False
     with suppress(WaitTimeout):
         stream = visit.client.tasks.stream(visit.params["id"], after=cursor, timeout=OUTPUT_S)
         for item in stream:
-            cursor, has_ended = item.cursor, item.kind == "end"
+            cursor = item.cursor
+            has_ended = item.kind == "end"
             text = item.chunk if isinstance(item.chunk, str) else json_text(item.chunk) + "\n"
             if not has_ended:
                 items.append([item.step, item.index, text if item.kind == "chunk" else None])

@@ -73,7 +73,8 @@ def _explain_flow(engine: Engine, flow_id: str) -> str:
 
 def _among_all_shards(engine: Engine, own: int, wait: LimitWait) -> LimitWait:
     """Adds the state of the limit, and the tasks of other shards that are before this one."""
-    slot, position = wait.view.slot, wait.position
+    slot = wait.view.slot
+    position = wait.position
     (view,) = list_limits(engine, encode_limit_name(slot))
     lists = [
         keys.limit_waiting(keys.root(engine.namespace, shard), slot)

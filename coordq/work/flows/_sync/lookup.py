@@ -32,12 +32,14 @@ def _with_steps(engine: Engine, view: FlowView) -> FlowView:
     """Adds the steps and edges of a flow, page by page."""
     found: list[StepView] = []
     edges: list[EdgeView] = []
-    at, pages = 0, 1
+    at = 0
+    pages = 1
     while at < pages:
         page = engine.run(calls.get_graph_page(view.id, at))
         found += _with_tracebacks(engine, page.steps)
         edges += page.edges
-        at, pages = at + 1, page.pages
+        at = at + 1
+        pages = page.pages
     whole = replace(view, steps=tuple(found), edges=tuple(edges))
     whole = replace(whole, cause=describe_cause(whole))
     step = whole.returned_step()

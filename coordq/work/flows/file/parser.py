@@ -207,7 +207,8 @@ class _FlowFileParser(FieldReader):
         builtin = self._add_builtin(flow, key, task, options)
         if builtin is not None:
             return builtin
-        name, args = task.get("task", key), self._args(place, task)
+        name = task.get("task", key)
+        args = self._args(place, task)
         fallback = [self._fallback(place, one) for one in as_list(task.get("fallback", ()))]
         if fallback:
             options["fallback"] = fallback

@@ -209,7 +209,8 @@ def curve(points: Points) -> str:
     for to_x, to_y in points[1:]:
         half = (y + to_y) / 2
         path.append(f"C{x:g} {half:g} {to_x:g} {half:g} {to_x:g} {to_y:g}")
-        x, y = to_x, to_y
+        x = to_x
+        y = to_y
     return " ".join(path)
 
 
@@ -246,7 +247,8 @@ class _Labels:
         return x, y
 
     def _is_free(self, label: Label) -> bool:
-        x, y = int(label[0] / CELL), int(label[1] / CELL)
+        x = int(label[0] / CELL)
+        y = int(label[1] / CELL)
         return not any(
             _overlap(label, other)
             for row in (y - 1, y, y + 1)

@@ -36,7 +36,8 @@ def rows(graph: Graph, *, fold: bool = True) -> list[Row]:
     A task with several parents is shown below the lowest one; its note names the others.
     """
     graph = graph.folded() if fold else graph
-    depths, parents = graph.depths(), graph.parents()
+    depths = graph.depths()
+    parents = graph.parents()
     place = {node.id: at for at, node in enumerate(graph.nodes)}
     nodes = {node.id: node for node in graph.nodes}
     children: dict[str, list[str]] = {}

@@ -151,7 +151,8 @@ def causing_steps(view: FlowView) -> list[StepView]:
     needed: set[str] = set()
     handled: set[str] = set()
     for edge in view.edges:
-        parent, child = view.by_id.get(edge.parent), view.by_id.get(edge.child)
+        parent = view.by_id.get(edge.parent)
+        child = view.by_id.get(edge.child)
         if parent is not None and child is not None and not child.is_callback:
             never_ran = child.state == SKIPPED or child.reason == "parent-failed"
             (needed if never_ran else handled).add(view.effective_step(parent).id)

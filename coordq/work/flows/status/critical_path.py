@@ -154,7 +154,8 @@ class _Forecaster:
         """The ids of the unfinished tasks that are going to run."""
         found: set[str] = set()
         for one in self.order:
-            node, edges = self.nodes[one], self.edges[one]
+            node = self.nodes[one]
+            edges = self.edges[one]
             started = node.state not in UNSTARTED
             reached = not edges or any(self._is_expected_to_count(edge, found) for edge in edges)
             if node.state not in ENDED and (started or reached):

@@ -91,7 +91,8 @@ class LimitsAPI(APIBase):
         Raises:
             InvalidInput: A value is not valid (`invalid-limit`).
         """
-        slot, ms = encode_limit_name(name), _ms(duration)
+        slot = encode_limit_name(name)
+        ms = _ms(duration)
         for shard in range(self._shards):
             self._engine.run(calls.pause_limit(shard, slot, ms))
 
@@ -119,7 +120,8 @@ def _ms(seconds: Any) -> int | None:
 
 def list_limits(engine: Engine, *slots: str) -> list[LimitView]:
     """Reads these limits, or all that are set, paused or waited for."""
-    wanted, parts = set(slots), []
+    wanted = set(slots)
+    parts = []
     for shard in range(0 if slots else engine.shards):
         wanted.update(engine.run(calls.list_slots(shard)))
     for shard in range(engine.shards):

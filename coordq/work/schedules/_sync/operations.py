@@ -139,7 +139,8 @@ def add(engine: Engine, made: Schedule, *, paused: bool, may_replace: bool | Non
 
 
 def _taken(made: Schedule, old: ScheduleView) -> Conflict:
-    new, before = made.to_json(), old.schedule.to_json()
+    new = made.to_json()
+    before = old.schedule.to_json()
     changed = ", ".join(key.removesuffix("_ms") for key in new if new[key] != before[key])
     differs = f"it cannot be read ({old.problem})" if old.problem else f"it differs in {changed}"
     return Conflict(

@@ -576,14 +576,16 @@ class TasksAPI(TaskListAPI):
         Raises:
             Conflict: 1,000 signals of that name are kept already.
         """
-        nonce, woken = new_id(), 0
+        nonce = new_id()
+        woken = 0
         for shard in range(self._shards):
             more = True
             while more:
                 reply = self._engine.run(
                     approvals_and_signals.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
                 )
-                woken, more = woken + reply.woken, reply.more
+                woken = woken + reply.woken
+                more = reply.more
         return woken
 
     def close(self) -> None:

@@ -281,15 +281,20 @@ class Audit:
     async def _count_large_flow(self, flow: str) -> None:
         """Counts a flow that is too large for one call, unless it keeps changing."""
         for _ in range(TRIES):
-            token, start, left, lost = "", "0", 0, 0
+            token = ""
+            start = "0"
+            left = 0
+            lost = 0
             while start:
                 page = await self._call(calls.count_unfinished_page(self.shard, flow, start))
                 if not page.token:
                     return
                 if page.token != (token or page.token):
                     break
-                token, start = page.token, page.after
-                left, lost = left + page.unfinished, lost + page.lost
+                token = page.token
+                start = page.after
+                left = left + page.unfinished
+                lost = lost + page.lost
             else:
                 await self._repair([("left", f"{flow} {token} {left} {lost}")])
                 return

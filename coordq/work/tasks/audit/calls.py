@@ -160,8 +160,10 @@ def _add_unfinished(
     routes: frozenset[str],
 ) -> None:
     """Add a scheduled, ready or running task."""
-    state, flags = start[1], start[3] or b"-"
-    queue, name = start[4].decode(errors="replace"), start[5].decode(errors="replace")
+    state = start[1]
+    flags = start[3] or b"-"
+    queue = start[4].decode(errors="replace")
+    name = start[5].decode(errors="replace")
     options = dict(_OPTION.findall(start[6].decode(errors="replace"))) if start[6] else {}
     # the flag h: it holds slots of limits
     expected.suspects += [("task", task_id)] if b"h" in flags else []

@@ -73,7 +73,8 @@ async def store(
     if len(body) <= INLINE_MAX:
         return body
     check_size(engine.address, body, what)
-    name, shard = f"{task_id}.{uuid4().hex}", shard_of(task_id)
+    name = f"{task_id}.{uuid4().hex}"
+    shard = shard_of(task_id)
     with suppress(BlobStoreUnavailable):  # there may be no worker that does it
         await sweep(engine, shard, limit=10)
     # Tracked first, so that it is deleted whenever this process dies.
@@ -223,7 +224,9 @@ async def _use_store(
     engine: AsyncEngine, work: Callable[[FolderStore | S3Store], T], *, patient: bool = True
 ) -> T:
     """Calls `work` away from the event loop, and repeats it while the store is unavailable."""
-    limit_s, began, pause_s = engine.redis_timeout_s if patient else 0, monotonic(), 0.1
+    limit_s = engine.redis_timeout_s if patient else 0
+    began = monotonic()
+    pause_s = 0.1
     while True:
         try:
             return await run_in_thread(

@@ -126,7 +126,8 @@ def read_claim(task_id: bytes, record: bytes) -> Claim:
         return _read_claim(task_id, record)
     except READ_ERRORS as error:
         text_id, fence = task_id.decode(), int(record.split(b" ", 2)[1])  # the script wrote it
-        key, why = f"{text_id}|{fence}", f"{error!r:.200}"
+        key = f"{text_id}|{fence}"
+        why = f"{error!r:.200}"
         return Claim(text_id, fence, 0, 1, 0, TaskSpec("?", "?"), b"{}", key, unreadable=why)
 
 

@@ -84,12 +84,17 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
         as fit and marks the rest `no_room`.
     """
     args: list[Argument] = [_mode(on_full, requests[0].template)]
-    template, mailbox, count, count_index = None, "", 0, 0
+    template = None
+    mailbox = ""
+    count = 0
+    count_index = 0
     for request in requests:
         if request.template is not template or request.mailbox != mailbox:
-            template, mailbox = request.template, request.mailbox
+            template = request.template
+            mailbox = request.mailbox
             args += template.group_args
-            count, count_index = 0, len(args) + 1
+            count = 0
+            count_index = len(args) + 1
             args += (mailbox, 0)
         count += 1
         args[count_index] = count
@@ -115,8 +120,11 @@ def _read_all(reply: Any, requests: Sequence[TaskRequest]) -> list[EnqueueResult
 
 def queue_full_error(reply: Any) -> QueueFull:
     """The error for a refusal by tasks/enqueue."""
-    name, depth, max_backlog = reply[1].decode(), int(reply[2]), int(reply[3])
-    size, max_bytes = int(reply[4]), int(reply[5])
+    name = reply[1].decode()
+    depth = int(reply[2])
+    max_backlog = int(reply[3])
+    size = int(reply[4])
+    max_bytes = int(reply[5])
     limits = [f"{depth} of {max_backlog} tasks"] if max_backlog else []
     limits += [f"{size:,} of {max_bytes:,} bytes"] if max_bytes else []
     limit = " and ".join(limits)

@@ -128,7 +128,8 @@ def brief_heartbeat(
     commands = [worker_renewal, tuple(lease_renewal)] if request.members else [worker_renewal]
     if not detailed:
         return commands
-    info, keep_ms = keys.worker(root, request.worker), request.lease_ms * INFO_LEASES
+    info = keys.worker(root, request.worker)
+    keep_ms = request.lease_ms * INFO_LEASES
     info_renewal: tuple[Argument, ...] = ("PEXPIRE", info, keep_ms)
     if request.info:
         info_renewal = ("SET", info, request.info, "XX", "PX", keep_ms)

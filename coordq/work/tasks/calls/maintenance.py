@@ -72,7 +72,8 @@ def remove_unused_queues(
     shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
 ) -> Call[set[str]]:
     """Find or remove those of up to 100 queues that are unused; see the script for the actions."""
-    script, args = "tasks/remove_unused_queues", (epoch, action, unused_ms, " ".join(names))
+    script = "tasks/remove_unused_queues"
+    args = (epoch, action, unused_ms, " ".join(names))
     return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)
 
 

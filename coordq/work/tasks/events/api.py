@@ -24,7 +24,8 @@ async def read_events_async(
         found = False
         for shard, position in positions.items():
             for event in await _read_page(engine, shard, position, block_s):
-                positions[shard], found = event.at, True
+                positions[shard] = event.at
+                found = True
                 yield event
         if not (found or follow):
             return

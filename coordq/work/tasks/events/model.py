@@ -133,7 +133,8 @@ def read_entry(shard: int, entry: Any) -> Iterator[Event]:
 
 
 def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
-    at, fields = entry[0].decode(), entry[1]
+    at = entry[0].decode()
+    fields = entry[1]
     head, _, items = fields[1].decode(errors="replace").rpartition("\n")
     parts = head.split(" ", 3)
     if fields[0] != b"e" or len(parts) != 4:  # noqa: PLR2004 - not written by coordq

@@ -89,7 +89,8 @@ def select_dead_letters(
     *, error: str = "", group: str = "", **filters: Unpack[Filters]
 ) -> Selection:
     """Checks the filters of dead letters. Raises what `select` raises."""
-    error, group = check_is_text("error", error).casefold(), check_is_text("group", group)
+    error = check_is_text("error", error).casefold()
+    group = check_is_text("group", group)
     return replace(select(TaskState.FAILED, **filters), error=error, group=group)
 
 
@@ -164,7 +165,8 @@ def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     groups = []
     for key, own in members.items():
         names = tuple(name for name, _ in Counter(row.name for row in own).most_common(NAMES_MAX))
-        times, messages = (own[0].since_ms, own[-1].since_ms), len({row.error for row in own})
+        times = (own[0].since_ms, own[-1].since_ms)
+        messages = len({row.error for row in own})
         groups.append(ErrorGroup(key, *own[0].error, len(own), names, *times, messages))
     return sorted(groups, key=lambda group: -group.count)
 

@@ -72,7 +72,8 @@ class OutputReader:
         self._parents.setdefault(task_id, parent)
 
     async def _take_page(self, task_id: str) -> Iterable[OutputItem]:
-        before, page = self._tasks[task_id], self._pages.pop(task_id).result()
+        before = self._tasks[task_id]
+        page = self._pages.pop(task_id).result()
         if isinstance(page, Exception):
             raise page.with_traceback(None)
         state, spawned, texts = page

@@ -177,7 +177,8 @@ def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
             allowed = "use True or False" if key in _FLAGS else "use a whole number, 0 for no limit"
             raise InvalidOption(f"{key}={value!r}: {allowed}.", option=key)
         chosen[key] = int(value)
-    limit, resume_at = chosen.get("max_backlog"), chosen.get("resume_at")
+    limit = chosen.get("max_backlog")
+    resume_at = chosen.get("resume_at")
     if limit is not None and resume_at is None:
         chosen["resume_at"] = int(limit * RESUME_SHARE)
     elif resume_at is not None and limit and resume_at > limit:

@@ -29,7 +29,8 @@ class MinuteCounts(JSONFields):
 
 def read_minute(minute: int, hours: Iterable[bytes | None]) -> MinuteCounts:
     """Adds up a minute since 1970 from what each shard has stored for its hour."""
-    start, size = minute % 60 * _MINUTE.size, _MINUTE.size
+    start = minute % 60 * _MINUTE.size
+    size = _MINUTE.size
     shards = [
         _MINUTE.unpack((one or b"")[start : start + size].ljust(size, b"\0")) for one in hours
     ]

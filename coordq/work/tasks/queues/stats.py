@@ -25,7 +25,8 @@ _Row = tuple[str, list[bytes], int, bytes]
 
 async def read_stats(engine: AsyncEngine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
-    queues, workers = await read_queues(engine), await read_workers(engine)
+    queues = await read_queues(engine)
+    workers = await read_workers(engine)
     counts = [await engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
     running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
     return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))

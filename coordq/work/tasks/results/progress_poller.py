@@ -115,7 +115,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             await sleep(max(0.0, polls.next_at - monotonic()))
             if polls.next is poll:
                 polls.next = AsyncPoll()
-            ids, began = list(poll.ids), monotonic()
+            ids = list(poll.ids)
+            began = monotonic()
             try:
                 found = await self._snapshots(ids)
             except CoordqError as error:

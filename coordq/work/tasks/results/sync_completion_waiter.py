@@ -110,7 +110,8 @@ class CompletionWaiter(Generic[T]):
         self, shard: int, inbox: _Inbox, receivers: dict[_Inbox, None], until: float
     ) -> T | None:
         """Waits for the message of an inbox; None if it has not come at the time `until`."""
-        mailbox, ended = self._own_mailbox(), None
+        mailbox = self._own_mailbox()
+        ended = None
         key = keys.mailbox(keys.root(self._engine.namespace, shard), mailbox.name)
         while ended is None and (left_s := until - monotonic()) > 0:
             with mailbox.lock:

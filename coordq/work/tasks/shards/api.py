@@ -120,13 +120,15 @@ async def rebalance(engine: AsyncEngine, requests: Sequence[TaskRequest], versio
 
     version: from `read_backlog`. Returns False if another caller has come between.
     """
-    queue, target = requests[0].template.spec.queue, shard_of(requests[0].id)
+    queue = requests[0].template.spec.queue
+    target = shard_of(requests[0].id)
     parts: list[Backlog] = []
     for shard in range(engine.shards):
         if (part := await engine.run(backlog_share(shard, "freeze", queue, version + 1))) is None:
             return False
         parts.append(part)
-    total, size = _total(parts), sum(map(size_of, requests))
+    total = _total(parts)
+    size = sum(map(size_of, requests))
     tasks = _divide(total.max_backlog, [one.tasks for one in parts], target, len(requests))
     sizes = _divide(total.max_bytes, [one.bytes for one in parts], target, size)
     for shard in reversed(range(engine.shards)):
@@ -186,7 +188,8 @@ async def flush_outbox(
 
     until_empty: also all that are sent meanwhile, however long that takes.
     """
-    amount, is_last = 0, False
+    amount = 0
+    is_last = False
     entries = await engine.run(read_outbox(source, target))
     while entries and not is_last:
         applied, problems = await engine.run(apply_outbox(source, target, entries))

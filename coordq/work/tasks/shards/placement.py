@@ -13,7 +13,8 @@ from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.spec import TaskSpec
 
 _first_turn = random.randrange(SHARDS_MAX)  # or each command would use shard 0
-_task_turns, _flow_turns = count(_first_turn), count(_first_turn)
+_task_turns = count(_first_turn)
+_flow_turns = count(_first_turn)
 
 
 def shard_of_task(spec: TaskSpec, shards: int, *, near: str = "") -> int:

@@ -85,7 +85,8 @@ def merge_tenants(parts: Iterable[TenantView]) -> list[TenantView]:
     merged: dict[str, TenantView] = {}
     for part in parts:
         known = merged.setdefault(part.name, replace(part, started=0, backlog=0))
-        started, backlog = known.started + part.started, known.backlog + part.backlog
+        started = known.started + part.started
+        backlog = known.backlog + part.backlog
         queues = {**part.queues, **known.queues}
         merged[part.name] = replace(known, started=started, backlog=backlog, queues=queues)
     return [merged[name] for name in sorted(merged)]

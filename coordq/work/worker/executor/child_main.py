@@ -568,7 +568,8 @@ class ChildMain:
 
     async def _release_rest(self) -> None:
         """Give back what did not stop in time, and what may have been granted without a reply."""
-        members, claimants = list(self._slots.active), claimant_names(self._name)
+        members = list(self._slots.active)
+        claimants = claimant_names(self._name)
 
         async def release_all() -> None:
             for shard in range(self._engine.shards):
@@ -648,7 +649,8 @@ def main(argv: list[str]) -> int:
     start = start_child(argv)
     if start is None:
         return 0
-    sock, settings = start.socket, start.settings
+    sock = start.socket
+    settings = start.settings
     forks.close_in_forks(sock)
     forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
     if settings.reload:

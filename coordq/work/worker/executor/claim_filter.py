@@ -95,7 +95,8 @@ class ClaimFilter:
             )
         )
         self.routes = join_routes(self._tasks + self._requirements)
-        queues, amount = len(self.weights), len(self._tasks) + len(self._requirements)
+        queues = len(self.weights)
+        amount = len(self._tasks) + len(self._requirements)
         self.is_large = queues > QUEUES_MAX or amount > ROUTES_MAX or queues * amount > PAIRS_MAX
         """Whether one claim cannot name all queues and routes; then `QueueWindow` chooses some."""
 

@@ -179,7 +179,8 @@ class ContextBackend:
             await self._flush_outbox(claim.id, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
-            plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
+            plain = enqueue(request, on_full=on_full)
+            strict = request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
         receipt = await operations.enqueue(self._engine, order, make_call)

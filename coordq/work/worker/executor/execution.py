@@ -109,7 +109,8 @@ class Execution:
         Redis decides about the latter, and says with the claim how much of it is left. So neither
         our own clock nor the producer's matters.
         """
-        total_ms, timeout_ms = self.claim.spec.total_timeout_ms, self.timeout_ms
+        total_ms = self.claim.spec.total_timeout_ms
+        timeout_ms = self.timeout_ms
         if not total_ms:
             return clock.monotonic() + timeout_ms / 1000 if timeout_ms else None
         left_ms = total_ms if self.claim.total_left_ms is None else self.claim.total_left_ms

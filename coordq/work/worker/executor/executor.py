@@ -413,7 +413,8 @@ class Executor:
     def _context(
         self, run: Execution, *, reporter: ReporterProtocol | None = None, awaited: bool = False
     ) -> Context:
-        claim, handler = run.claim, run.handler
+        claim = run.claim
+        handler = run.handler
         backend = None if handler.handles_messages else self._context_backend
         reason = _LISTENER if handler.handles_messages else ""
         ctx = run.ctx = Context(
@@ -542,7 +543,8 @@ class Executor:
 def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> None:
     """Log a failed attempt: as an error if it was the last one, else as a warning."""
     claim, (_, cause, frames) = run.claim, error.exc_info
-    level, then = logging.ERROR, "no retry"
+    level = logging.ERROR
+    then = "no retry"
     if outcome.kind == "retry":
         level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
         then = f"retry in {format_duration(outcome.delay_ms)}"

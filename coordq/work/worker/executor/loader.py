@@ -102,7 +102,8 @@ def load(targets: Sequence[str]) -> list[Agent]:
         raise InvalidInput(
             "nothing to load: name a file, a folder or a module.", code="invalid-agent", target=""
         )
-    modules, path = set(sys.modules), list(sys.path)
+    modules = set(sys.modules)
+    path = list(sys.path)
     parsed = [_parse(text) for text in targets]
     try:
         _extend_path(parsed)
@@ -169,7 +170,8 @@ def _parse(text: str) -> _Target:
         return _parse_place(text, text, "")
     place, colon, attribute = text.rpartition(":")
     if not colon:
-        place, attribute = text, ""
+        place = text
+        attribute = ""
     elif not all(part.isidentifier() for part in attribute.split(".")):
         raise _refusal(text, f"{attribute!r} cannot be the name of an object")
     return _parse_place(text, place, attribute)

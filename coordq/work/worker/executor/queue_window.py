@@ -88,7 +88,8 @@ class QueueWindow:
             checks = (("EXISTS", keys.ready_index(self._root, name)) for name in names)
             found = await connection.attempt(*checks) or [1] * len(names)
             self._candidates |= {name: object() for at, name in enumerate(names) if found[at]}
-        self._positions, self._served = {key.encode(): start for key in streams}, served
+        self._positions = {key.encode(): start for key in streams}
+        self._served = served
 
     async def _read(self, connection: DedicatedConnection, block_s: float = 0) -> None:
         block = (b"BLOCK", b"%d" % (block_s * 1000 + 1)) if block_s else ()
@@ -104,7 +105,8 @@ class QueueWindow:
 
     async def _ready_routes(self, connection: DedicatedConnection, queue: str) -> list[str]:
         """The routes of the best ready lists of a queue that the child serves."""
-        key, start = keys.ready_index(self._root, queue), 0
+        key = keys.ready_index(self._root, queue)
+        start = 0
         while lists := await connection.execute("ZRANGE", key, start, start + PAGE - 1):
             if routes := [route for route in routes_of(lists) if route in self._routes]:
                 return routes[:QUEUES_MAX]

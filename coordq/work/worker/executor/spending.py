@@ -44,12 +44,15 @@ class SpendingRecorder:
             self._unbooked[claim.key] = claim, total
             if not self._is_sending:
                 self._is_sending = True
-                start, context = self._sender.keep_running, contextvars.Context()
+                start = self._sender.keep_running
+                context = contextvars.Context()
                 self._loop.call_soon_threadsafe(start, self._send_all, context=context)
 
     async def book(self, claim: Claim, step: StoredStep | None = None) -> bool:
         """Book a run's total, and store a step in the same call. False: the step was refused."""
-        run, report, is_stored = self._engine().run, self._unbooked.get(claim.key), True
+        run = self._engine().run
+        report = self._unbooked.get(claim.key)
+        is_stored = True
         total = report[1] if report else None
         if total is not None:
             for owner in claim.spec.budget_owners(claim.id):

@@ -166,7 +166,8 @@ class TaskConsumer:
 
     def _claim_request(self, suffix: str, want: int) -> ClaimRequest:
         self._nonce += 1
-        name, claim_filter = f"{self._context.claimant}:{suffix}", self._claim_filter
+        name = f"{self._context.claimant}:{suffix}"
+        claim_filter = self._claim_filter
         return ClaimRequest(
             name,
             str(self._nonce),

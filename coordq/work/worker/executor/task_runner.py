@@ -346,7 +346,8 @@ class StartPacer:
         if self._began:
             self._adapt(clock.monotonic() - self._began)
         if not self._queue:
-            self._scheduled, self._began = False, 0.0
+            self._scheduled = False
+            self._began = 0.0
             return
         for _ in range(min(self._slice, len(self._queue))):
             self._queue.popleft()()

@@ -39,7 +39,8 @@ class TimeAccounting:
             return
         now = clock.monotonic()
         self._held_s += self._held * (now - self._held_at)
-        self._held, self._held_at = amount, now
+        self._held = amount
+        self._held_at = now
 
     def add_waits(self, amount: int, waited_ms: int) -> None:
         """Count that tasks had been ready for so long when they were claimed."""

@@ -24,7 +24,8 @@ class ConsensusLog:
     """JSON values in one order for all, numbered from 1. Made by `client.consensus.log`."""
 
     def __init__(self, runner: ConsensusRunner, address: ScopeAddress, name: str) -> None:
-        self._runner, self._address = runner, address
+        self._runner = runner
+        self._address = address
         self.name = name
 
     def _run(self, work: Callable[[LogSlots], Coroutine[Any, Any, R]]) -> R:
@@ -52,7 +53,8 @@ class ConsensusLog:
                 code="invalid-value",
             )
         check_number("if_last_index", if_last_index)
-        array, length = encode_value(values, what=f"The batch for {self.name!r}"), len(values)
+        array = encode_value(values, what=f"The batch for {self.name!r}")
+        length = len(values)
         return self._runner.run(
             lambda stores: stores.log(self._address, self.name).append(array, length, if_last_index)
         )

@@ -54,9 +54,15 @@ class MemorySearch:
                 f"The question has more than {QUESTION_TERMS_MAX:,} different words. Search for "
                 "the part that matters."
             )
-        self.text, self.where, self.limit, self.tiers = text, where, limit, tiers
-        self.count_use, self._accepts = count_use, accepts
-        self.vector, self.embedder, self.min_similarity = b"", "", 0.0
+        self.text = text
+        self.where = where
+        self.limit = limit
+        self.tiers = tiers
+        self.count_use = count_use
+        self._accepts = accepts
+        self.vector = b""
+        self.embedder = ""
+        self.min_similarity = 0.0
         self.by_words: list[ScoredRows] = []
         self.by_meaning: list[tuple[MemoryRow, float]] = []
         self.found: list[MemoryEntry] = []
@@ -110,7 +116,8 @@ class MemorySearch:
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)
             if not all(map(self.where.accepts, valid)):  # a row had old tags or an old importance
-                self.by_words, self.by_meaning = [], []
+                self.by_words = []
+                self.by_meaning = []
                 return False
             if len(self.found) == self.limit:
                 return True
@@ -118,5 +125,7 @@ class MemorySearch:
             return True
         self._checked.update(row.id for row in ranked)
         self._extra = min(8 * self._extra, CANDIDATES_MAX - self.limit)
-        self.by_words, self.by_meaning, self._has_more = [], [], False
+        self.by_words = []
+        self.by_meaning = []
+        self._has_more = False
         return False

@@ -74,7 +74,8 @@ class TierMover:
 
     def make_room(self) -> None:
         """Lets one client at a time move the surplus of the warm tier. Errors are logged."""
-        command, key = self._cold.command, memory_keys.memory_moving
+        command = self._cold.command
+        key = memory_keys.memory_moving
         try:
             if command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS):
                 before = self.counts["archive"]
@@ -110,14 +111,16 @@ class TierMover:
             return False
         rows = cold.blocking(store.page, after.decode(errors="replace"), BATCH)
         entries = [stored.entry for stored in read_stored(rows)]
-        deadline_ms, last = status.now_ms + TOMBSTONE_MS // 2, rows[-1].id if rows else ""
+        deadline_ms = status.now_ms + TOMBSTONE_MS // 2
+        last = rows[-1].id if rows else ""
         self.counts["restore"] += self._engine.run(
             tier_calls.restore(cold.epoch, deadline_ms, last, entries)
         )
         return bool(rows)
 
     def _demote(self, sized: Sized) -> None:
-        cold, limits = self._cold, self._cold.limits
+        cold = self._cold
+        limits = self._cold.limits
         now_ms, room = self._time_and_room(sized)
         leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
@@ -221,7 +224,8 @@ class TierMover:
     ) -> list[StoredEntry]:
         by_id = {entry.id: entry for entry in entries}
         rows = {} if store is None else self._cold.blocking(store.get, list(by_id))
-        found, ids = [], [entry_id for entry_id in by_id if entry_id not in rows]
+        found = []
+        ids = [entry_id for entry_id in by_id if entry_id not in rows]
         for one in read_stored(list(rows.values())):
             old = one.entry
             entry = replace(by_id[old.id], content=old.content, data=old.data, author=old.author)

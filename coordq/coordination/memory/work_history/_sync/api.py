@@ -221,7 +221,8 @@ class WorkHistoryAPI(APIBase):
         """
         validation.check_text("blocker", blocker)
         whole("limit", limit, 1, _SOLUTIONS_MAX)
-        memory, types = self._memory, tuple(one for one in validation.TYPES if one != "working")
+        memory = self._memory
+        types = tuple(one for one in validation.TYPES if one != "working")
         events = (TASK_EVENT_TAG, FLEET_EVENT_TAG)
         where = replace(memory._filter((), None), types=types, without_tags=events)  # noqa: SLF001 - our subclass
         search = MemorySearch(

@@ -31,7 +31,8 @@ def load(engine: Engine, at: PlanCursor) -> StoredPlan:
                 name=at.name,
             )
         if page.verdict != "read":
-            snapshot, deltas = _read_snapshot(engine, at), []
+            snapshot = _read_snapshot(engine, at)
+            deltas = []
         deltas += page.deltas
         if snapshot is None or len(snapshot) == at.snapshot_bytes:
             if at.is_at_end:

@@ -370,7 +370,8 @@ class PlanTasks(PlanView, APIBase):
                 the answer comes from the items alone.
         """
         if self._replicator.is_online:
-            runs, shard = self._follow(), self._replicator.steps.cursor.shard
+            runs = self._follow()
+            shard = self._replicator.steps.cursor.shard
             items = self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
         else:
             items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}

@@ -196,7 +196,8 @@ class ItemRuns:
 
     def started_after(self, cursor: float) -> tuple[list[str], float]:
         """Returns the items that were started after a cursor (0: all), and the next cursor."""
-        key, items = plan_keys.plan_starts(self.root, self.plan), []
+        key = plan_keys.plan_starts(self.root, self.plan)
+        items = []
         while True:
             words = ("ZRANGEBYSCORE", key, f"({cursor!r}", "+inf", "WITHSCORES", "LIMIT", 0, PAGE)
             flat: list[bytes] = self._engine.execute(self.shard, *words)
@@ -234,7 +235,8 @@ class ItemRuns:
 
     def _with_agents(self, runs: Mapping[str, ItemRun]) -> dict[str, ItemRun]:
         """Returns the runs that a process of a worker has claimed, with the name of the agent."""
-        found, resolver = {}, None
+        found = {}
+        resolver = None
         for item, run in runs.items():
             if not run.worker or "/" not in run.worker:
                 continue
@@ -298,7 +300,8 @@ def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
         for one in page.steps
         if one.worker
     ]
-    states, status = {step.state for step in page.steps}, run.status
+    states = {step.state for step in page.steps}
+    status = run.status
     if status == "running" and page.pages == 1:
         if "suspended" in states and states.isdisjoint({"running", "ready", "scheduled"}):
             status = "blocked"

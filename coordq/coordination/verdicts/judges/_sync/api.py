@@ -39,7 +39,8 @@ class JudgesAPI:
     """
 
     def __init__(self, consensus: ConsensusAPI, namespace: str) -> None:
-        self._registry, self._namespace = consensus.internal, namespace
+        self._registry = consensus.internal
+        self._namespace = namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
 
     @classmethod
@@ -75,7 +76,8 @@ class JudgesAPI:
             InvalidInput: The list is forged, or older than one that this client has seen
                 (`invalid-judge-list`).
         """
-        path, register = _path(file), _register(group)
+        path = _path(file)
+        register = _register(group)
         known = self._latest.get((path, group))  # before the read, which another may overtake
         if path:
             found: JudgeList | None = run_in_thread(lambda: read_judge_list(path))
@@ -222,7 +224,8 @@ class JudgesAPI:
         file: str | Path | None,
         change: Callable[[JudgeList, SigningKey], JudgeList],
     ) -> JudgeList:
-        path, operator = _path(file), run_in_thread(lambda: read_key(key))
+        path = _path(file)
+        operator = run_in_thread(lambda: read_key(key))
         known = self._latest.get((path, check_name("group", group)))
 
         def change_as_operator(found: JudgeList | None) -> JudgeList:

@@ -270,7 +270,8 @@ class CausalPrefetchBuffer(PrefetchBuffer):
 
     def _find_all_missing(self) -> float:
         """Asks for missing predecessors. Returns in how many seconds to fetch again."""
-        wait_s, asked = BLOCK_S, set[str]()
+        wait_s = BLOCK_S
+        asked = set[str]()
         while True:
             missing = {
                 shard: [channel for channel in channels if channel not in asked]

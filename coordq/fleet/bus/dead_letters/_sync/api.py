@@ -24,7 +24,8 @@ class BusDeadLettersAPI(APIBase):
         whole("limit", limit)
         found: list[DeadMessage] = []
         for shard in range(self._shards):
-            before, kept = "+", 0
+            before = "+"
+            kept = 0
             while kept < limit:
                 page = self._engine.run(
                     calls.list_dead_letters(shard, before, limit=calls.PAGE_MAX)

@@ -49,11 +49,13 @@ def _name_manage_py(record: logging.LogRecord) -> bool:
     """Corrects the commands that the worker suggests: plain `coordq` would reach another Redis."""
     text, count = re.subn("(`|Try: |run: )coordq ", r"\1manage.py coordq ", record.getMessage())
     if count:
-        record.msg, record.args = text, ()
+        record.msg = text
+        record.args = ()
     return True
 
 
 def _run(words: list[str]) -> int:
-    values, cli = read_settings(), features.load_part("command_line")
+    values = read_settings()
+    cli = features.load_part("command_line")
     with settings.for_children({key: values[key] for key in EXPORTED if values[key] is not None}):
         return cli.main(words, prog_name="manage.py coordq", standalone_mode=False) or 0

@@ -117,7 +117,8 @@ def _function_in_data(data: bytes) -> str:
     """The function's name, which is the first string in a job's JSON or pickle; "" without one."""
     from pickletools import genops  # it lists opcodes and runs none
 
-    start, name = _decompress(data, 1024), ""
+    start = _decompress(data, 1024)
+    name = ""
     with suppress(*READ_ERRORS):
         if found := re.match(rb'\[\s*("[^"]*")', start):
             name = read_json(found[1])

@@ -51,7 +51,8 @@ def list_with_jobs(
     **filters: Unpack[Filters],
 ) -> TaskPage:
     """Like `client.tasks.list`, with RQ's jobs as `name_jobs` shows them."""
-    rq_queues, queue = _queue_names(engine), filters.get("queue", "")
+    rq_queues = _queue_names(engine)
+    queue = filters.get("queue", "")
     if queue in rq_queues:
         filters["queue"] = queue_of_tasks(queue)
     wanted = select(state, **filters)
@@ -69,7 +70,8 @@ class _AsyncJobSearch(TaskSearch):
 
     def __init__(self, engine: Engine, wanted: Selection, queue: str, rq_queues: list[str]) -> None:
         super().__init__(engine, replace(wanted, name=""))  # a job has the name of its function
-        self._name, self._description = wanted.name, f"{wanted} with jobs"
+        self._name = wanted.name
+        self._description = f"{wanted} with jobs"
         self._jobs: dict[str, Task] = {}
         if queue != wanted.queue:  # ordinary tasks may be in a queue with the name of RQ's
             self.positions |= {f"{source} {queue}": "" for source in self.positions}
@@ -83,9 +85,12 @@ class _AsyncJobSearch(TaskSearch):
         letter, place, *queues = source.split(" ", 2)
         if place != "rq":
             return super()._scan(source, position, want)
-        state, queue = BY_LETTER[letter], queues[0]
+        state = BY_LETTER[letter]
+        queue = queues[0]
         command, key = _WAITING_IN[state]
-        first, amount, rows = int(position or 0), min(want + 1, PAGE), []
+        first = int(position or 0)
+        amount = min(want + 1, PAGE)
+        rows = []
         ids = try_command(self._engine, command, key(queue), first, first + amount - 1) or ()
         for after, job_id in enumerate(ids, first + 1):
             if job := jobs.read_job(self._engine, job_id.decode(errors="replace")):
@@ -117,7 +122,8 @@ def name_jobs(engine: Engine, listed: Iterable[Task]) -> list[Task]:
         if not (job_id := job_id_of(task)):
             named.append(task)
             continue
-        job, args = jobs.read_job(engine, job_id), {**(task.args or {}), "task": task.id}
+        job = jobs.read_job(engine, job_id)
+        args = {**(task.args or {}), "task": task.id}
         function = job.function if job else function_in_description(str(args.get("description")))
         named.append(replace(task, id=job_id, name=function, args=args))
     return named
@@ -149,7 +155,8 @@ def add_backlog(engine: Engine, stats: NamespaceStats) -> NamespaceStats:
     """Counts RQ's queued and scheduled jobs in the queues of their tasks."""
     queues = {queue.name: queue for queue in stats.queues}
     for rq_queue in _queue_names(engine):
-        name, key = queue_of_tasks(rq_queue), keys.queue(rq_queue)
+        name = queue_of_tasks(rq_queue)
+        key = keys.queue(rq_queue)
         ready = try_command(engine, "LLEN", key) or 0
         scheduled = try_command(engine, "ZCARD", keys.scheduled(rq_queue)) or 0
         oldest_ms = -1

@@ -37,7 +37,8 @@ def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         return fields, readings
     source = "--body"
     if body.startswith("@"):
-        source, body = body[1:], read_input(body[1:], code="invalid-message")
+        source = body[1:]
+        body = read_input(body[1:], code="invalid-message")
     return read_json(body, source), {}
 
 

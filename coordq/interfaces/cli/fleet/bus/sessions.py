@@ -124,7 +124,8 @@ def session_show(
     if follow:
         _follow(cli, session, after, limit)
         return
-    view, turns = session.get(), session.transcript(after=after, limit=limit)
+    view = session.get()
+    turns = session.transcript(after=after, limit=limit)
     if cli.json:
         print_json({**view.to_json(), "transcript": turns})
         return

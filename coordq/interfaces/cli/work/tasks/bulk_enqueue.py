@@ -176,7 +176,9 @@ def _send(client: Client, file: IO[bytes], parser: LineParser, checked: CheckedF
     """Enqueue the valid lines. Returns how many tasks were new."""
     invalid = {number for number, _ in checked.invalid}
     valid = ((number, line) for number, line in _numbered(file) if number not in invalid)
-    sent, created, last = 0, 0, 0
+    sent = 0
+    created = 0
+    last = 0
     try:
         for batch in chunks(valid, BATCH_SIZE):
             handles = client.tasks.enqueue_many([parser.parse(line) for _, line in batch])

@@ -60,7 +60,8 @@ def _find(client: Client, ids: tuple[str, ...]) -> tuple[list[FlowProgress], lis
     if not ids:
         running = client.flows.list(state="running", limit=FLOWS_SHOWN)
         return [client.flows.progress(flow.id) for flow in running], list(_single_tasks(client))
-    flows, tasks = [], []
+    flows = []
+    tasks = []
     for one in ids:
         try:
             flows.append(client.flows.progress(one))

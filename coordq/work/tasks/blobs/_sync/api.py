@@ -70,7 +70,8 @@ def store(engine: Engine, task_id: str, body: bytes, what: str, *, wait_s: float
     if len(body) <= INLINE_MAX:
         return body
     check_size(engine.address, body, what)
-    name, shard = f"{task_id}.{uuid4().hex}", shard_of(task_id)
+    name = f"{task_id}.{uuid4().hex}"
+    shard = shard_of(task_id)
     with suppress(BlobStoreUnavailable):  # there may be no worker that does it
         sweep(engine, shard, limit=10)
     # Tracked first, so that it is deleted whenever this process dies.
@@ -216,7 +217,9 @@ def _use_store(
     engine: Engine, work: Callable[[FolderStore | S3Store], T], *, patient: bool = True
 ) -> T:
     """Calls `work` away from the event loop, and repeats it while the store is unavailable."""
-    limit_s, began, pause_s = engine.redis_timeout_s if patient else 0, monotonic(), 0.1
+    limit_s = engine.redis_timeout_s if patient else 0
+    began = monotonic()
+    pause_s = 0.1
     while True:
         try:
             return run_in_thread(

@@ -21,7 +21,8 @@ def read_events(engine: Engine, after: str, *, follow: bool) -> Iterator[Event]:
         found = False
         for shard, position in positions.items():
             for event in _read_page(engine, shard, position, block_s):
-                positions[shard], found = event.at, True
+                positions[shard] = event.at
+                found = True
                 yield event
         if not (found or follow):
             return

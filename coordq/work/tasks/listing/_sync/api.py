@@ -100,12 +100,14 @@ class TaskListAPI(APIBase):
         Returns their number, including running tasks whose workers were asked to stop them. Tasks
         that are enqueued during the call may be left. Raises InvalidOption without any filter.
         """
-        wanted, reason = select(state, **filters), check_is_text("reason", reason)
+        wanted = select(state, **filters)
+        reason = check_is_text("reason", reason)
         if wanted == Selection():
             raise InvalidOption("Which tasks? Give a filter, such as a queue.", option="state")
         done: set[str] = set()
         for _ in range(CANCEL_PASSES):  # a pass can miss a task that changes its state meanwhile
-            search, before = self._search(wanted, ended=False), len(done)
+            search = self._search(wanted, ended=False)
+            before = len(done)
             for row in search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:

@@ -37,7 +37,9 @@ class TaskSearch:
 
         Without `ended` it skips the tasks that have ended. With `errors` it reads their errors.
         """
-        self._engine, self._wanted, self._errors = engine, wanted, errors
+        self._engine = engine
+        self._wanted = wanted
+        self._errors = errors
         indexes = [wanted.state.letter] if wanted.state else [*UNFINISHED, "f", "sc"]
         self.positions = {
             f"{letters} {shard}": ""
@@ -90,10 +92,12 @@ class TaskSearch:
             self.scanned += scan.scanned
             self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
             end = ScanRow("", scan.last_ms, scan.position)
-            rows, tie = enumerate([*scan.rows, end]), _SHOWN_ORDER.index(source[0])
+            rows = enumerate([*scan.rows, end])
+            tie = _SHOWN_ORDER.index(source[0])
             sources.append([(-row.since_ms if by_time else n, tie, source, row) for n, row in rows])
         taken: list[ScanRow] = []
-        is_full, passed_over = False, set()
+        is_full = False
+        passed_over = set()
         for _, _, source, row in heapq.merge(*sources):
             if source in passed_over or (row.id and is_full):
                 passed_over.add(source)

@@ -24,7 +24,8 @@ _Row = tuple[str, list[bytes], int, bytes]
 
 def read_stats(engine: Engine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
-    queues, workers = read_queues(engine), read_workers(engine)
+    queues = read_queues(engine)
+    workers = read_workers(engine)
     counts = [engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
     running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
     return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))

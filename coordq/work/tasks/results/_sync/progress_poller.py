@@ -112,7 +112,8 @@ class ProgressPoller(APIBase, Generic[T]):
             sleep(max(0.0, polls.next_at - monotonic()))
             if polls.next is poll:
                 polls.next = Poll()
-            ids, began = list(poll.ids), monotonic()
+            ids = list(poll.ids)
+            began = monotonic()
             try:
                 found = self._snapshots(ids)
             except CoordqError as error:

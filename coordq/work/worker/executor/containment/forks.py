@@ -42,7 +42,8 @@ def close_in_forks(sock: socket.socket) -> None:
 
 def install(signals: Collection[signal.Signals] = ()) -> None:
     """Apply to all later forks of this process. signals: those that the worker handles."""
-    pid, forking = os.getpid(), threading.local()
+    pid = os.getpid()
+    forking = threading.local()
 
     def before() -> None:
         forking.from_worker = os.getpid() == pid
