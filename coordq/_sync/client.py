@@ -115,8 +115,9 @@ class Client:
         """Returns the fleet's settings in etcd; None if no etcd is configured."""
         if self.consensus_url is None:
             return None
-        store: type[FleetStore] = features.load_operation("fleet_store")
-        return store(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
+        with features.loading:
+            from coordq.coordination.consensus._sync.fleet_store import FleetStore
+        return FleetStore(self.engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
 
     @property
     def namespace(self) -> str:

@@ -94,5 +94,7 @@ def configured_consensus_url(url: str | None) -> str | None:
     """Returns `url`, else COORDQ_CONSENSUS, else None. Raises InvalidInput (invalid-url)."""
     chosen = settings.get("CONSENSUS") if url is None else url
     if chosen is not None:
-        features.load_part("parse_store_url")(chosen)
+        with features.loading:
+            from coordq.coordination.consensus.store_url import parse_store_url
+        parse_store_url(chosen)
     return chosen

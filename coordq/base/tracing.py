@@ -31,10 +31,11 @@ def start_from_environment(*, own_process: bool = False) -> None:
 
     own_process: the process is a worker or a command, so nobody else may set up the SDK.
     """
-    if not (settings.wants_traces() and features.is_installed("opentelemetry")):
+    if not settings.wants_traces():
         return
     try:
-        start = features.load_part("start_tracing")
+        with features.loading:
+            from coordq.integrations.opentelemetry import start
     except InvalidSetting as error:
         if own_process:  # in an application the variables may be meant for other libraries
             logging.getLogger("coordq").warning("OTEL_* variables are set. %s", error)

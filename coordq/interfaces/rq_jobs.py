@@ -1,14 +1,12 @@
-"""Shows RQ's jobs among the tasks, for the command line and the dashboard.
-
-Without the folder `integrations` there are none, and both know only tasks.
-"""
+"""Shows RQ's jobs among the tasks, for the command line and the dashboard."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from coordq.base import features
 from coordq.errors import TaskNotFound
+from coordq.integrations.rq.model import job_id_of
+from coordq.integrations.rq.views._sync import explain, jobs, listing
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -17,33 +15,26 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
     from coordq.work.tasks.queues.calls import NamespaceStats
 
-KNOWS_RQ: Final = features.is_installed("rq")
-if KNOWS_RQ:
-    from coordq.integrations.rq.model import job_id_of
-    from coordq.integrations.rq.views._sync import explain, jobs, listing
-
 
 def is_job(task: Task) -> bool:
     """Whether a task runs one of RQ's jobs."""
-    return KNOWS_RQ and bool(job_id_of(task))
+    return bool(job_id_of(task))
 
 
 def stats_with_jobs(client: Client) -> NamespaceStats:
     """`client.stats()`, in which the queues also count the jobs that wait in RQ's queues."""
     stats = client.stats()
-    return listing.add_backlog(client.engine, stats) if KNOWS_RQ else stats
+    return listing.add_backlog(client.engine, stats)
 
 
 def list_tasks(client: Client, **options: Any) -> TaskPage:
     """`client.tasks.list`, with RQ's jobs under their own ids and the names of their functions."""
-    if KNOWS_RQ:
-        return listing.list_with_jobs(client.engine, **options)
-    return client.tasks.list(**options)
+    return listing.list_with_jobs(client.engine, **options)
 
 
 def name_jobs(client: Client, tasks: list[Task]) -> list[Task]:
     """The tasks, with those of RQ's jobs under the id and the name of the job."""
-    if not KNOWS_RQ or client.engine.address.kind == "cluster":
+    if client.engine.address.kind == "cluster":
         return tasks
     return listing.name_jobs(client.engine, tasks)
 
@@ -51,7 +42,7 @@ def name_jobs(client: Client, tasks: list[Task]) -> list[Task]:
 def find_rq_job(client: Client, given: str, error: TaskNotFound) -> RQJob:
     """The job with an id that no task has. Raises TaskNotFound: without RQ, `error`."""
     engine = client.engine
-    if "flow" in error.facts or not KNOWS_RQ or not jobs.has_rq(engine):
+    if "flow" in error.facts or not jobs.has_rq(engine):
         raise error
     return jobs.find_job(engine, given)
 

@@ -77,7 +77,9 @@ class Spawner:
             self._groups[group.name] = group
         await self._redis.register()
         if self._shared.consensus:
-            guard = features.load_part("majority_guard")(engine, self._shared.consensus, name=name)
+            with features.loading:
+                from coordq.coordination.consensus.majority_guard import MajorityGuard
+            guard = MajorityGuard(engine, self._shared.consensus, name=name)
             self._loops.start(guard.run())
         self._commands = CommandHandler(
             self._groups, redis=self._redis, changes=self._changes, end=self._end

@@ -71,10 +71,9 @@ class AsyncFleetAPI(AsyncAPIBase):
         Raises:
             InvalidOption: An argument is not valid.
         """
-        pings: tuple[AgentPing, ...] = await features.load_operation_async("ping_agents")(
-            self._engine, timeout
-        )
-        return pings
+        with features.loading:
+            from coordq.fleet.agents.selection import ping_agents
+        return await ping_agents(self._engine, timeout)
 
     async def forget(self, worker: str, *, by: str = "an operator") -> int:
         """Removes a worker that will not come back. Returns how many claims it gave back.

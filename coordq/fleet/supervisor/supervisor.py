@@ -36,7 +36,7 @@ from coordq.work.process.spawner_link import SpawnerLink
 from coordq.work.worker.settings import unique_name
 
 if TYPE_CHECKING:
-    from coordq.coordination.consensus.store_election import StoreElection
+    pass
 
 REDIS_TIMEOUT_S: Final = 1.0
 """Services and election repeat calls themselves, because each must say what is true just then."""
@@ -93,8 +93,9 @@ class Supervisor:
         url = self._settings.consensus
         if url is None:
             return LeaderElection(engine, candidate=self._candidate(), callbacks=self)
-        store_election: type[StoreElection] = features.load_part("store_election")
-        return store_election(engine, url, candidate=self._candidate(), callbacks=self)
+        with features.loading:
+            from coordq.coordination.consensus.store_election import StoreElection
+        return StoreElection(engine, url, candidate=self._candidate(), callbacks=self)
 
     def _on_failure(self, error: BaseException) -> None:
         """End the process when the election fails, rather than go on without it."""

@@ -146,8 +146,9 @@ class MetricsExporter:
 
 
 def _render(samples: list[Sample]) -> bytes:
-    text: bytes = features.load_part("render_metrics")(samples)
-    return text
+    with features.loading:
+        from coordq.interfaces.metrics.collector import render
+    return render(samples)
 
 
 class LabelLimit:

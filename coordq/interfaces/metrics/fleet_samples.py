@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from coordq.base import features
 from coordq.base.names import NAME
 from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import agent_keys, keys
@@ -63,8 +62,8 @@ class FleetReader:
             "redis": self._read_servers,
             "schedules": self._read_schedules,
             "workers": self._read_workers,
-            **({"judges": self._read_judges} if features.is_installed("verdicts") else {}),
-            **({"memory": self._read_memory} if features.is_installed("memory") else {}),
+            "judges": self._read_judges,
+            "memory": self._read_memory,
             "queues": self._read_queues,
             "breakers": self._read_breakers,
             "bus": self._read_bus,

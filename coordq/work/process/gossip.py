@@ -53,8 +53,9 @@ def process_gossip(
 ) -> ProcessGossip:
     """Returns the member that the settings ask for. Raises InvalidOption."""
     if settings.gossip:
-        member: ProcessGossip = features.load_part("process_member")(settings, name=name, kind=kind)
-        return member
+        with features.loading:
+            from coordq.coordination.gossip.services import ProcessMember
+        return ProcessMember(settings, name=name, kind=kind)
     if settings.gossip_seeds or settings.gossip_advertise:
         raise InvalidOption(
             "--gossip-seeds and --gossip-advertise need an address to gossip on: add "

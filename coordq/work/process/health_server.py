@@ -83,7 +83,9 @@ class HealthServer:
             pages: Further pages by path.
         """
         self._facts = facts
-        self._exporter = features.load_part("metrics_exporter")(engine, role, facts)
+        with features.loading:
+            from coordq.interfaces.metrics.exporter import MetricsExporter
+        self._exporter = MetricsExporter(engine, role, facts)
         self._pages = {"/metrics": self._exporter.page, **(pages or {})}
         if role != "worker":
             self._pages["/targets"] = self._exporter.targets

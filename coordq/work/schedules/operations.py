@@ -41,7 +41,9 @@ async def with_warnings(engine: AsyncEngine, page: SchedulePage) -> list[Schedul
     """Returns the schedules of a page; active ones that do not fire say so."""
     if all(view.state != "active" for view in page.schedules):
         return list(page.schedules)
-    is_served = await features.load_operation_async("has_scheduler")(engine)
+    with features.loading:
+        from coordq.fleet.supervisor.api import has_scheduler
+    is_served = await has_scheduler(engine)
     return [
         replace(view, warning=_why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR)
         if view.state == "active"

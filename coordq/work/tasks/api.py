@@ -151,9 +151,11 @@ class AsyncTasksAPI(AsyncTaskListAPI):
     async def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
     ) -> builtins.list[EnqueueResult]:
-        results: builtins.list[EnqueueResult] = await features.load_operation_async(
-            "enqueue_after"
-        )(self._engine, self._builder, items, options)
+        with features.loading:
+            from coordq.work.flows.dependencies import enqueue_after
+        results: builtins.list[EnqueueResult] = await enqueue_after(
+            self._engine, self._builder, items, options
+        )
         enqueue.check_replicated(results)
         return results
 
@@ -289,11 +291,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
-        explain = features.load_operation_async(
-            "explain_task_or_job" if features.is_installed("rq") else "explain_task"
-        )
-        sentence: str = await explain(self._engine, task_id)
-        return sentence
+        with features.loading:
+            from coordq.integrations.rq.views.explain import explain_task_or_job
+        return await explain_task_or_job(self._engine, task_id)
 
     async def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps that a task has completed, in the order of their completion.
@@ -411,9 +411,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
         (answer,) = await requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
-                flow = await features.load_operation_async("get_flow_view")(
-                    self._engine, task_id, steps=False
-                )
+                with features.loading:
+                    from coordq.work.flows.lookup import get_flow_view
+                flow = await get_flow_view(self._engine, task_id, steps=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -486,10 +486,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
             if expected_version is not None:
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             fit = {"role": role, "capabilities": capabilities, "names": names, "queues": queues}
-            claimed: AsyncClaimedTask | None = await features.load_operation_async("claim_task")(
-                self._client, me, wait, lease=lease, **fit
-            )
-            return claimed
+            with features.loading:
+                from coordq.work.claims.api import claim_task
+            return await claim_task(self._client, me, wait, lease=lease, **fit)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
@@ -513,9 +512,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
             Refused: The claim belongs to another agent (`permission-denied`).
             StaleClaim: The claim has ended, or somebody else has the task now.
         """
-        resume = features.load_operation_async("resume_claim")
-        claimed: AsyncClaimedTask = await resume(self._client, token, check_is_text("me", me))
-        return claimed
+        with features.loading:
+            from coordq.work.claims.api import resume_claim
+        return await resume_claim(self._client, token, check_is_text("me", me))
 
     # -- approvals and signals -----------------------------------------------------------------
 
@@ -549,9 +548,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
             Conflict: The task waits for no approval, or for another than `key` or `request` names.
         """
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
-        await features.load_operation_async("answer_approval")(
-            self._engine, task_id, step, approved=True, **answer
-        )
+        with features.loading:
+            from coordq.work.flows.approvals import answer as answer_approval
+        await answer_approval(self._engine, task_id, step, approved=True, **answer)
 
     async def reject(
         self,
@@ -567,7 +566,9 @@ class AsyncTasksAPI(AsyncTaskListAPI):
 
         Arguments and errors are those of `approve`.
         """
-        await features.load_operation_async("answer_approval")(
+        with features.loading:
+            from coordq.work.flows.approvals import answer as answer_approval
+        await answer_approval(
             self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
         )
 

@@ -86,7 +86,9 @@ class ScheduleRegistrar:
         elif incarnation != self._stored_incarnation:  # Redis may have lost its data
             await self._add(declared, may_replace=False)
         elif not self._leader_checked:
-            if not await features.load_part("has_scheduler")(self._engine):
+            with features.loading:
+                from coordq.fleet.supervisor.api import has_scheduler
+            if not await has_scheduler(self._engine):
                 _log.warning("%s", NO_SUPERVISOR)
             self._leader_checked = True
 

@@ -136,7 +136,9 @@ class Worker:
             child_pool=self._child_pool,
             info=self._info,
         )
-        self._registrar = features.load_part("agent_registrar")(
+        with features.loading:
+            from coordq.fleet.agents.registrar import AgentRegistrar
+        self._registrar = AgentRegistrar(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
         self._schedules = ScheduleRegistrar(
@@ -171,7 +173,9 @@ class Worker:
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
         if store_url := settings.consensus or get_setting("CONSENSUS"):
-            guard = features.load_part("majority_guard")(self._engine, store_url, name=self._name)
+            with features.loading:
+                from coordq.coordination.consensus.majority_guard import MajorityGuard
+            guard = MajorityGuard(self._engine, store_url, name=self._name)
             self._loops.start(guard.run())
         if has_store(self._engine.address):
             self._loops.keep_running(self._sweep_blobs)
@@ -311,8 +315,9 @@ class Worker:
         if self._listeners is None:
             if not ready["groups"]:
                 return
-            heartbeat: type[ListenerHeartbeat] = features.load_part("listener_heartbeat")
-            self._listeners = heartbeat(
+            with features.loading:
+                from coordq.fleet.bus.listeners.heartbeat import ListenerHeartbeat
+            self._listeners = ListenerHeartbeat(
                 self._engine,
                 worker=self._name,
                 child_pool=self._child_pool,
@@ -478,7 +483,9 @@ def run_worker(settings: WorkerSettings) -> int:
     """
     settings.check()
     if settings.rq is not None:
-        features.load_part("check_rq_settings")(settings)
+        with features.loading:
+            from coordq.integrations.rq.requirements import check_settings
+        check_settings(settings)
     name = unique_name(settings.name, default="worker")
     logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
     return run_main(Worker(settings, name=name).run())

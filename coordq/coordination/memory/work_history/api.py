@@ -198,10 +198,14 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
         Raises:
             NotFound: The plan does not exist (`plan-not-found`).
         """
-        make_entry = await features.load_operation_async("read_plan_entry")(self._engine, plan)
+        with features.loading:
+            from coordq.coordination.plans.memory_entry import read_plan_entry
+        make_entry = await read_plan_entry(self._engine, plan)
         entry = await run_in_thread(make_entry)
         added = await self._engine.run(calls.add(entry))
-        await features.load_operation_async("prune_plan_entries")(self._engine, entry)
+        with features.loading:
+            from coordq.coordination.plans.memory_entry import prune_plan_entries
+        await prune_plan_entries(self._engine, entry)
         return added
 
     async def add_solution(

@@ -70,8 +70,9 @@ class FleetAPI(APIBase):
         Raises:
             InvalidOption: An argument is not valid.
         """
-        pings: tuple[AgentPing, ...] = features.load_operation("ping_agents")(self._engine, timeout)
-        return pings
+        with features.loading:
+            from coordq.fleet.agents._sync.selection import ping_agents
+        return ping_agents(self._engine, timeout)
 
     def forget(self, worker: str, *, by: str = "an operator") -> int:
         """Removes a worker that will not come back. Returns how many claims it gave back.

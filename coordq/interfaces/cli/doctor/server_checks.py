@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from coordq.base import features
 from coordq.base.clock import monotonic, now_ms
 from coordq.base.durations import format_duration
 from coordq.base.wording import pluralize
@@ -59,8 +58,6 @@ def run_checks(
         message = f"{client.engine.address.shown} answers; connected in {duration}"
         yield finding("connection", "ok", message)
         for name, check in CHECKS.items():
-            if name in FEATURE_OF_CHECK and not features.is_installed(FEATURE_OF_CHECK[name]):
-                continue
             try:
                 yield from check(client)
             except CoordqError as error:
@@ -306,11 +303,3 @@ CHECKS: Final = {
     "tasks": task_checks.check_tasks,
     "schedules": task_checks.check_schedules,
 }
-FEATURE_OF_CHECK: Final = {
-    "gossip": "gossip",
-    "judges": "verdicts",
-    "messages": "bus",
-    "sqlite": "memory",
-    "cold-store": "memory",
-}
-"""Checks that are left out if the code of their feature is missing."""

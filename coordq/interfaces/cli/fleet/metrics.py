@@ -33,7 +33,9 @@ def metrics_command(cli: GlobalOptions, *, host: str, port: int, once: bool) -> 
     from coordq.work.process.logs import set_last_resort
     from coordq.work.process.main_process import run_main
 
-    features.load_part("render_metrics")([])  # says at once if the extra is missing
+    with features.loading:
+        from coordq.interfaces.metrics.collector import render
+    render([])  # says at once if the extra is missing
     set_last_resort()
     run_main(_serve(cli, host, None if once else port))
 

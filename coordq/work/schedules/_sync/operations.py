@@ -38,7 +38,9 @@ def with_warnings(engine: Engine, page: SchedulePage) -> list[ScheduleView]:
     """Returns the schedules of a page; active ones that do not fire say so."""
     if all(view.state != "active" for view in page.schedules):
         return list(page.schedules)
-    is_served = features.load_operation("has_scheduler")(engine)
+    with features.loading:
+        from coordq.fleet.supervisor._sync.api import has_scheduler
+    is_served = has_scheduler(engine)
     return [
         replace(view, warning=_why_not_firing(view, page.now_ms) if is_served else NO_SUPERVISOR)
         if view.state == "active"

@@ -151,7 +151,9 @@ class TasksAPI(TaskListAPI):
     def _enqueue_after(
         self, items: Iterable[Item], options: Mapping[str, Any]
     ) -> builtins.list[EnqueueResult]:
-        results: builtins.list[EnqueueResult] = features.load_operation("enqueue_after")(
+        with features.loading:
+            from coordq.work.flows._sync.dependencies import enqueue_after
+        results: builtins.list[EnqueueResult] = enqueue_after(
             self._engine, self._builder, items, options
         )
         enqueue.check_replicated(results)
@@ -289,11 +291,9 @@ class TasksAPI(TaskListAPI):
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
-        explain = features.load_operation(
-            "explain_task_or_job" if features.is_installed("rq") else "explain_task"
-        )
-        sentence: str = explain(self._engine, task_id)
-        return sentence
+        with features.loading:
+            from coordq.integrations.rq.views._sync.explain import explain_task_or_job
+        return explain_task_or_job(self._engine, task_id)
 
     def steps(self, task_id: str, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps that a task has completed, in the order of their completion.
@@ -409,7 +409,9 @@ class TasksAPI(TaskListAPI):
         (answer,) = requeue_and_warn(self._engine, [task_id], RETRYABLE)
         if answer in {"missing", "foreign"}:
             with suppress(FlowNotFound):
-                flow = features.load_operation("get_flow_view")(self._engine, task_id, steps=False)
+                with features.loading:
+                    from coordq.work.flows._sync.lookup import get_flow_view
+                flow = get_flow_view(self._engine, task_id, steps=False)
                 raise TaskNotFound(
                     f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
                     id=task_id,
@@ -480,10 +482,9 @@ class TasksAPI(TaskListAPI):
             if expected_version is not None:
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             fit = {"role": role, "capabilities": capabilities, "names": names, "queues": queues}
-            claimed: ClaimedTask | None = features.load_operation("claim_task")(
-                self._client, me, wait, lease=lease, **fit
-            )
-            return claimed
+            with features.loading:
+                from coordq.work.claims._sync.api import claim_task
+            return claim_task(self._client, me, wait, lease=lease, **fit)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
@@ -507,9 +508,9 @@ class TasksAPI(TaskListAPI):
             Refused: The claim belongs to another agent (`permission-denied`).
             StaleClaim: The claim has ended, or somebody else has the task now.
         """
-        resume = features.load_operation("resume_claim")
-        claimed: ClaimedTask = resume(self._client, token, check_is_text("me", me))
-        return claimed
+        with features.loading:
+            from coordq.work.claims._sync.api import resume_claim
+        return resume_claim(self._client, token, check_is_text("me", me))
 
     # -- approvals and signals -----------------------------------------------------------------
 
@@ -543,9 +544,9 @@ class TasksAPI(TaskListAPI):
             Conflict: The task waits for no approval, or for another than `key` or `request` names.
         """
         answer = {"by": by, "note": note, "value": value, "key": key, "request": request}
-        features.load_operation("answer_approval")(
-            self._engine, task_id, step, approved=True, **answer
-        )
+        with features.loading:
+            from coordq.work.flows._sync.approvals import answer as answer_approval
+        answer_approval(self._engine, task_id, step, approved=True, **answer)
 
     def reject(
         self,
@@ -561,7 +562,9 @@ class TasksAPI(TaskListAPI):
 
         Arguments and errors are those of `approve`.
         """
-        features.load_operation("answer_approval")(
+        with features.loading:
+            from coordq.work.flows._sync.approvals import answer as answer_approval
+        answer_approval(
             self._engine, task_id, step, approved=False, by=by, note=note, key=key, request=request
         )
 

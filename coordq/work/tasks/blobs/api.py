@@ -52,7 +52,11 @@ def check_size(address: RedisURL, body: bytes, what: str) -> None:
     """Raises PayloadTooLarge if `body` fits neither into Redis nor into a blob store."""
     if len(body) > VALUE_MAX:
         raise too_large(what, len(body), VALUE_MAX)
-    if len(body) > INLINE_MAX and not features.load_part("has_blob_store")(address):
+    if len(body) <= INLINE_MAX:
+        return
+    with features.loading:
+        from coordq.work.tasks.blobs.stores import has_store
+    if not has_store(address):
         raise PayloadTooLarge(
             f"{what}: {len(body):,} bytes as JSON, but {INLINE_MAX:,} are allowed in Redis. Set "
             "COORDQ_BLOB_URL to a folder or an S3 bucket for larger arguments and results.",
@@ -229,9 +233,9 @@ async def _use_store(
     pause_s = 0.1
     while True:
         try:
-            return await run_in_thread(
-                lambda: work(features.load_part("open_blob_store")(engine.address))
-            )
+            with features.loading:
+                from coordq.work.tasks.blobs.stores import open_store
+            return await run_in_thread(lambda: work(open_store(engine.address)))
         except OSError as error:
             if limit_s is not None and monotonic() + pause_s - began > limit_s:
                 raise BlobStoreUnavailable(

@@ -89,7 +89,9 @@ class AsyncCompletionWaiter(Generic[T]):
                 with blocking_waits.waiting():
                     detector = None
                     if current_claims.get():
-                        detector = features.load_operation_async("cycle_detector")(self._engine, "")
+                        with features.loading:
+                            from coordq.fleet.bus.cycle_detector import CycleDetector
+                        detector = CycleDetector(self._engine, "")
                     while detector and not future.done():
                         await asyncio.wait([future], timeout=detector.block_s(BLOCK_S))
                         if not future.done():

@@ -94,7 +94,9 @@ class CompletionWaiter(Generic[T]):
         deadline = math.inf if timeout is None else monotonic() + timeout
         detector = None
         if current_claims.get():
-            detector = features.load_operation("cycle_detector")(self._engine, "")
+            with features.loading:
+                from coordq.fleet.bus._sync.cycle_detector import CycleDetector
+            detector = CycleDetector(self._engine, "")
         while (left_s := deadline - monotonic()) > 0:
             block_s = detector.block_s(left_s) if detector else min(left_s, BLOCK_S)
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)

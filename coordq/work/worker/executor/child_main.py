@@ -224,9 +224,9 @@ class ChildMain:
         if self._metrics:
             self._metrics.announce(handlers)
         if any(agent.breaker for agent in self._agents):
-            self._breakers = features.load_part("breaker_reporter")(
-                self._executor, handlers, engine
-            )
+            with features.loading:
+                from coordq.fleet.breakers.services import BreakerReporter
+            self._breakers = BreakerReporter(self._executor, handlers, engine)
         executor = self._breakers or self._executor
         self._runner = TaskRunner(
             self._slots,
@@ -271,8 +271,9 @@ class ChildMain:
         listeners = [one for agent in self._agents for one in agent.listeners.values()]
         if not listeners:
             return
-        consumer: type[MessageConsumer] = features.load_part("message_consumer")
-        self._messages = consumer(
+        with features.loading:
+            from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
+        self._messages = MessageConsumer(
             self._engine,
             listeners,
             executor=executor,

@@ -253,7 +253,9 @@ class Executor:
         """
         run = self._run
         if "django.db" in sys.modules:
-            run = partial(features.load_part("run_with_django"), run)
+            with features.loading:
+                from coordq.integrations.django.database import with_own_thread
+            run = partial(with_own_thread, run)
         if tracing.tracer is None or claim.name not in self.handlers:
             return run(claim)
         return tracing.tracer.process(claim, self.handlers[claim.name].agent.name, run)
@@ -436,7 +438,9 @@ class Executor:
     async def _run_isolated(self, run: Execution, ctx: Context) -> TaskOutcome | None:
         """Run the handler in a process of its own, which applies dependencies and middleware."""
         if "django.db" in sys.modules:
-            features.load_part("refuse_isolation_in_tests")(run.handler.name)
+            with features.loading:
+                from coordq.integrations.django.database import refuse_isolation_in_tests
+            refuse_isolation_in_tests(run.handler.name)
         source = run.handler.source
         targets = [source] if source else self._isolation.targets or [_file_of(run.handler)]
         outcome = await run_isolated(

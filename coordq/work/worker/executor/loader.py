@@ -109,7 +109,9 @@ def load(targets: Sequence[str]) -> list[Agent]:
         _extend_path(parsed)
         if (project := settings.django_settings_module()) and find_spec("django"):
             with _explained(project, _django_folder()):
-                features.load_part("set_up_django")()
+                with features.loading:
+                    from coordq.integrations.django.discovery import set_up
+                set_up()
         return _distinct([agent for target in parsed for agent in _agents_of(target)])
     except BaseException:
         _forget(modules, parsed)
@@ -229,7 +231,9 @@ def _agents_of(target: _Target) -> list[Agent]:
         agents = [_named(target, modules[0])]
     if not (target.path or target.module):
         with _explained(target.text, _django_folder()):
-            agents = features.load_part("django_agents")()
+            with features.loading:
+                from coordq.integrations.django.discovery import discover_agents
+            agents = discover_agents()
         if not agents:
             raise _refusal(target.text, "no app in INSTALLED_APPS has a tasks.py with an agent")
     if not agents:

@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 
 from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
@@ -279,8 +279,9 @@ class TaskRunner:
         active.waiting = True
         self._slots.set_phase(active, ClaimPhase.WAITING)
         try:
-            store = features.load_part("store_result")
-            return cast(TaskOutcome, await store(self._engine, active.claim, outcome))
+            with features.loading:
+                from coordq.work.flows.large_results import store_result
+            return await store_result(self._engine, active.claim, outcome)
         except InvalidInput as error:
             return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever

@@ -16,9 +16,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from coordq.base import features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import blocking_call_hook
-from coordq.base.features import load_part
 from coordq.work.worker.executor.containment.working_directory import working_directory
 
 
@@ -129,7 +129,9 @@ class ThreadPool:
             with self._lock:
                 self._live -= 1
         if "django.db" in sys.modules:
-            load_part("close_django_connections")()
+            with features.loading:
+                from coordq.integrations.django.database import close_connections
+            close_connections()
 
     def _next(self) -> PoolJob | None:
         with self._lock:
@@ -152,8 +154,12 @@ class ThreadPool:
         thread = threading.get_ident()
         working_directory.pool_threads.add(thread)
         try:
-            has_django = "django.db" in sys.modules
-            result = load_part("call_with_django")(job.call) if has_django else job.call()
+            if "django.db" in sys.modules:
+                with features.loading:
+                    from coordq.integrations.django.database import call_in_thread
+                result = call_in_thread(job.call)
+            else:
+                result = job.call()
         except StopIteration as stop:  # a coroutine cannot raise it
             error = RuntimeError(repr(stop))
         except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited

@@ -198,10 +198,14 @@ class WorkHistoryAPI(APIBase):
         Raises:
             NotFound: The plan does not exist (`plan-not-found`).
         """
-        make_entry = features.load_operation("read_plan_entry")(self._engine, plan)
+        with features.loading:
+            from coordq.coordination.plans._sync.memory_entry import read_plan_entry
+        make_entry = read_plan_entry(self._engine, plan)
         entry = run_in_thread(make_entry)
         added = self._engine.run(calls.add(entry))
-        features.load_operation("prune_plan_entries")(self._engine, entry)
+        with features.loading:
+            from coordq.coordination.plans._sync.memory_entry import prune_plan_entries
+        prune_plan_entries(self._engine, entry)
         return added
 
     def add_solution(

@@ -56,6 +56,7 @@ def _name_manage_py(record: logging.LogRecord) -> bool:
 
 def _run(words: list[str]) -> int:
     values = read_settings()
-    cli = features.load_part("command_line")
+    with features.loading:
+        from coordq.interfaces.cli.root import cli
     with settings.for_children({key: values[key] for key in EXPORTED if values[key] is not None}):
         return cli.main(words, prog_name="manage.py coordq", standalone_mode=False) or 0

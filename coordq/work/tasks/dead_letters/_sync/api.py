@@ -147,7 +147,9 @@ def requeue_and_warn(engine: Engine, ids: Sequence[str], states: frozenset[TaskS
     answers = engine.run(calls.requeue_tasks(ids, states=states))
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
-            flow = features.load_operation("get_flow_view")(engine, flow_id, steps=False)
+            with features.loading:
+                from coordq.work.flows._sync.lookup import get_flow_view
+            flow = get_flow_view(engine, flow_id, steps=False)
             _log.warning("A step of flow %r runs again by itself. %s", flow.name, _advice(flow))
     return [answer for answer, _ in answers]
 
