@@ -70,7 +70,7 @@ class AsyncClient:
     routing: AsyncRoutingAPI
     """Find the agent whose interests match a text."""
     breakers: AsyncBreakersAPI
-    """Circuit breakers, retry budgets and bulkheads."""
+    """Circuit breakers."""
     bus: AsyncBusAPI
     """Publish and receive messages."""
     sessions: AsyncSessionsAPI

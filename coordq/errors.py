@@ -196,10 +196,6 @@ class BreakerOpen(Refused):
     """The circuit breaker is open, so no call was made. Facts: subject, retry_after."""
 
 
-class BulkheadFull(Refused):
-    """Too many calls to a subject are running in this process. Try again. Facts: subject."""
-
-
 class StaleClaim(Refused):
     """The claim has expired, and the task may run elsewhere. Stop the handler."""
 
@@ -320,9 +316,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-agent": (
             "The definition of an agent or task cannot work. Correct it; the message says where."
         ),
-        "invalid-breaker": (
-            "A circuit breaker, retry budget or bulkhead is misconfigured. Facts: field to correct."
-        ),
+        "invalid-breaker": "A circuit breaker is misconfigured. Facts: field to correct.",
         "invalid-certificate": (
             "A certificate does not prove its verdict. Do not act on the verdict."
         ),

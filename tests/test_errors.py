@@ -32,7 +32,6 @@ EXPECTED = {
     "budget-exceeded": ("BudgetExceeded", 1),
     "breaker-not-found": ("NotFound", 3),
     "breaker-open": ("BreakerOpen", 5),
-    "bulkhead-full": ("BulkheadFull", 5),
     "channel-full": ("ChannelFull", 5),
     "channel-not-found": ("NotFound", 3),
     "client-closed": ("ClientClosed", 1),

@@ -69,7 +69,7 @@ class Client:
     routing: RoutingAPI
     """Find the agent whose interests match a text."""
     breakers: BreakersAPI
-    """Circuit breakers, retry budgets and bulkheads."""
+    """Circuit breakers."""
     bus: BusAPI
     """Publish and receive messages."""
     sessions: SessionsAPI

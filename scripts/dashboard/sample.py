@@ -133,7 +133,8 @@ def add_agents(client: Client) -> str:
         client.bus.add_group(ConsumerGroup(f"@{name}"))
     client.breakers.open("payment-gateway", reason="maintenance until 14:00", by="ada")
     for subject in ["openai"] * 12 + ["search-api"] * 5:
-        client.breakers.call(subject, lambda: None)
+        with client.breakers.guard(subject):
+            pass
     client.breakers.flush()
     client.bus.add_group(ConsumerGroup("billing", ("orders.*",)))
     client.bus.add_group(ConsumerGroup("warehouse", ("orders.created", "stock.*")))

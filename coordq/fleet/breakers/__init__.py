@@ -1,1 +1,1 @@
-"""Circuit breakers, retry budgets and bulkheads: they stop failures from spreading."""
+"""Circuit breakers, which stop failures from spreading."""

@@ -1,28 +1,26 @@
-"""`client.breakers`: circuit breakers, retry budgets and bulkheads."""
+"""`client.breakers`: circuit breakers."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordq.base.clock import monotonic
 from coordq.engine.api_base import AsyncAPIBase
-from coordq.engine.async_concurrency import sleep, time_limit
+from coordq.engine.async_concurrency import time_limit
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
-from coordq.fleet.breakers import calls, guard
-from coordq.fleet.breakers.bulkhead import AsyncBulkhead
+from coordq.fleet.breakers import calls
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
 from coordq.fleet.breakers.guard import BreakerCache, GuardOptions
 from coordq.fleet.breakers.local_state import LocalBreakerState
 from coordq.fleet.breakers.model import make_thresholds
 from coordq.fleet.supervisor import cache_invalidation
 
-T = TypeVar("T")
 REPORT_TIMEOUT_S: Final = 1.0
 """For so long a call waits for the state of its breaker."""
 
@@ -36,17 +34,8 @@ class AsyncGuard:
         self._token = ""
 
     async def __aenter__(self) -> None:
-        """Asks whether the call may be made. Raises BreakerOpen, BulkheadFull."""
-        options = self._options
-        bulkhead = self._breakers.bulkhead(options.subject)
-        if options.concurrency:
-            await bulkhead.acquire(options.concurrency, options.wait_timeout)
-        try:
-            self._token = await self._breakers.begin_call(options.subject)
-        except BaseException:
-            if options.concurrency:
-                bulkhead.release()
-            raise
+        """Asks whether the call may be made. Raises BreakerOpen."""
+        self._token = await self._breakers.begin_call(self._options.subject)
 
     async def __aexit__(
         self,
@@ -56,8 +45,6 @@ class AsyncGuard:
     ) -> None:
         """Reports how the call ended."""
         options = self._options
-        if options.concurrency:
-            self._breakers.bulkhead(options.subject).release()
         await self._breakers.end_call(options.subject, options.failed(kind), self._token)
 
 
@@ -73,15 +60,12 @@ class AsyncBreakersAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self.cache = BreakerCache()
-        self._bulkheads: dict[str, AsyncBulkhead] = {}
 
     def guard(
         self,
         subject: str,
         *,
         ignore: tuple[type[BaseException], ...] = (),
-        concurrency: int = 0,
-        wait_timeout: float = 0.0,
     ) -> AsyncGuard:
         """Guards one call: `async with client.breakers.guard("openai"): ...`.
 
@@ -89,61 +73,13 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
         Args:
             ignore: Exceptions that do not count.
-            concurrency: How many calls this process makes to the subject at once. 0: any number.
-            wait_timeout: Seconds to wait when there are as many.
 
         Raises:
             InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid
                 (`invalid-name`).
             BreakerOpen: On entering the block, the breaker is open. See its `retry_after`.
-            BulkheadFull: On entering the block, `concurrency` calls are running already.
         """
-        return AsyncGuard(self, GuardOptions(subject, ignore, concurrency, wait_timeout))
-
-    async def call(
-        self,
-        subject: str,
-        function: Callable[[], Awaitable[T]],
-        *,
-        retries: int = 2,
-        delay: float = 0.1,
-        ignore: tuple[type[BaseException], ...] = (),
-        concurrency: int = 0,
-        wait_timeout: float = 0.0,
-    ) -> T:
-        """Makes a guarded call, and repeats it when it fails.
-
-        Args:
-            subject: What is called, such as "openai".
-            function: Makes the call; it takes no arguments.
-            retries: How often a failed call is repeated. In ten seconds a process retries at most a
-                fifth of its calls to a subject, or three of them, so that failures do not cascade.
-                Defaults to 2.
-            delay: Seconds before the first retry. It doubles each time, and is randomized. Defaults
-                to 0.1.
-            ignore: As for `guard`.
-            concurrency: As for `guard`.
-            wait_timeout: As for `guard`.
-
-        Raises:
-            Exception: The error of the last attempt. Exceptions in `ignore`, BreakerOpen and
-                BulkheadFull are not retried.
-        """
-        guard.check_retries(retries, delay)
-        options = GuardOptions(subject, ignore, concurrency, wait_timeout)
-        budget = self.cache.budget(subject)
-        budget.count_call(monotonic())
-        for attempt in range(retries + 1):
-            try:
-                async with AsyncGuard(self, options):
-                    return await function()
-            except Exception as error:
-                if attempt == retries or isinstance(error, (*ignore, *guard.NOT_MADE)):
-                    raise
-                if not budget.may_retry(monotonic()):
-                    raise
-            await sleep(guard.pause_s(delay, attempt))
-        raise AssertionError
+        return AsyncGuard(self, GuardOptions(subject, ignore))
 
     # -- look and change -----------------------------------------------------------------------
 
@@ -227,11 +163,6 @@ class AsyncBreakersAPI(AsyncAPIBase):
         return await self._force(subject, "reset", by=by, reason=reason)
 
     # -- for guards and workers ----------------------------------------------------------------
-
-    def bulkhead(self, subject: str) -> AsyncBulkhead:
-        """Returns the bulkhead of a subject in this process."""
-        with self.cache.lock:
-            return self._bulkheads.setdefault(subject, AsyncBulkhead(subject))
 
     async def begin_call(self, subject: str) -> str:
         """Asks whether a call may be made. Returns the token of a probe, else "".

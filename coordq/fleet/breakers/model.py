@@ -106,5 +106,5 @@ def check_subject(subject: object) -> str:
 
 
 def invalid_breaker(field: str, message: str) -> InvalidInput:
-    """The error for a setting of a breaker, a guard or a bulkhead."""
+    """The error for a setting of a breaker or a guard."""
     return InvalidInput(message, code="invalid-breaker", field=field)

@@ -1,13 +1,13 @@
-"""The calls of the scripts in lua/rq, which claim, end and move RQ's jobs. They need no rq.
+"""The calls of the scripts in lua/rq, which claim and end RQ's jobs. They need no rq.
 
 Each time that a job leaves its queue in RQ it gets a task, which holds its lease and its fence.
-All of these tasks are on shard 0. A job that is moved becomes an ordinary task instead.
+All of these tasks are on shard 0.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -15,9 +15,7 @@ from zlib import crc32
 from coordq.base.json_fields import read_json
 from coordq.base.names import NAME
 from coordq.engine.call import Argument, Call
-from coordq.errors import Conflict
 from coordq.work.tasks.calls.claim import Claim, read_claim
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.spec import TaskSpec, write_spec
 
 TASK_NAME: Final = "rq.job"
@@ -27,13 +25,6 @@ SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
 """An outcome is one of these, followed by JSON: a result, or an error."""
 RETRIED, RETURNED, SKIPPED = "rq-retried", "rq-returned", "rq-skipped"
 """The reasons of a cancelled task whose job RQ goes on with."""
-SEARCH_MAX: Final = 10_000
-"""rq/move looks for a job among so many ids at the front of its queue."""
-DUE_MARGIN_S: Final = 60
-"""rq/move leaves a job to a running scheduler if it is due within this time."""
-CHANGED: Final = "was taken or changed meanwhile"
-DUE: Final = "is due within a minute, and a scheduler runs"
-"""CHANGED and DUE are the reasons why rq/move leaves a job in RQ, as the report words them."""
 
 
 class RQJobArgs(NamedTuple):
@@ -150,38 +141,3 @@ def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
 def renew_started(job_prefix: str, started_key: str) -> Call[int]:
     """Keep RQ from failing jobs that wait to run again. The reply is how many were renewed."""
     return Call("rq/renew_started", 0, (job_prefix, started_key), int)
-
-
-class StoredRQJob(NamedTuple):
-    """A job as it was read, and RQ's keys for it."""
-
-    id: bytes
-    source: str
-    """The key of its queue, or of its scheduled registry."""
-    due_s: float | None
-    """When a scheduled job is due, in seconds since 1970."""
-    scheduler_lock: str
-    """The key of the lock that the scheduler of its queue holds."""
-    fields: Mapping[bytes, bytes]
-    """Its hash. The job is moved only if that is still the same."""
-    keys: tuple[bytes, ...]
-    """The keys of its hash, its dependents, its dependencies and its results."""
-
-
-def move_job(
-    job: StoredRQJob, request: TaskRequest, *, on_full: str | None = None
-) -> Call[EnqueueResult]:
-    """Delete a job and enqueue a task. The reply raises QueueFull, or Conflict: CHANGED or DUE."""
-    call = enqueue(request, on_full=on_full)
-
-    def read(reply: Any) -> EnqueueResult:
-        if reply[0] in {b"changed", b"due"}:
-            raise Conflict(DUE if reply[0] == b"due" else CHANGED)
-        return call.read(reply)
-
-    fields = b"".join(
-        b"%d %d %b%b" % (len(name), len(value), name, value) for name, value in job.fields.items()
-    )
-    score = "" if job.due_s is None else repr(job.due_s)
-    args = (job.id, job.source, score, job.scheduler_lock, fields, *job.keys, *call.args)
-    return Call("rq/move", call.shard, args, read)

@@ -90,7 +90,6 @@ SECTIONS: Final[Sections] = {
             "doctor.command", "Check the settings and the state of Redis and the fleet."
         ),
         "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
-        "rq": CommandSpec("rq.move", "Turn the jobs of RQ's queues into tasks."),
         "demo": CommandSpec("demo.command", "Run a demo: a worker is killed, and no task is lost."),
     },
 }

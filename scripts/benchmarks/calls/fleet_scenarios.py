@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,7 +27,6 @@ from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.fleet.supervisor.supervisor import services
 from coordq.integrations.rq import calls as rq
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.remote_commands import reply_to_command
 
 ROUNDS_MAX = 10
@@ -99,7 +97,8 @@ async def agents(run: ScenarioRun) -> None:
     await run.client.topology.clear()
     await run.client.agents.unregister(run.name)
     await run.client.breakers.set(run.name, failures=10)
-    await run.client.breakers.call(run.name, lambda: asyncio.sleep(0))
+    async with run.client.breakers.guard(run.name):
+        pass
     await run.client.breakers.reset(run.name)
     await run.client.breakers.list()
 
@@ -276,17 +275,13 @@ async def integrations(run: ScenarioRun) -> None:
     queue = rq.RQQueueKeys(
         rq.task_spec(run.name, attempts=1), run.name, f"rq:{run.name}", "rq:started"
     )
-    fields = {b"data": run.value().encode()}
-    await run.client.engine.execute(0, "RPUSH", queue.list, "first", *run.batch, "last")
-    for job in ("first", "last"):
-        await run.client.engine.execute(0, "HSET", f"rq:job:{job}", "data", fields[b"data"])
+    await run.client.engine.execute(0, "RPUSH", queue.list, "first", *run.batch)
+    await run.client.engine.execute(0, "HSET", "rq:job:first", "data", run.value())
     keys: Any = {"job_prefix": "rq:job:", "suspended_key": "rq:suspended"}
     got = await run.call(rq.claim_job(run.name, [queue], claimant="rq", lease_ms=60_000, **keys))
     assert got.claim is not None
     await run.call(rq.renew_started("rq:job:", queue.started))
     await run.call(rq.finish_job(got.claim, b"s1"))
-    last = rq.StoredRQJob(b"last", queue.list, None, "-", fields, (b"rq:job:last", *[b"-"] * 3))
-    await run.call(rq.move_job(last, TaskBuilder(1).build("other", {"value": run.value()}, {})))
     for at in run.batch[:200]:
         await run.call(
             Call("a2a/reserve_task", 0, (run.name, f"{run.name}{at}", run.name, at, 60_000), id)

@@ -12,7 +12,7 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.errors import BreakerOpen, BulkheadFull
+from coordq.errors import BreakerOpen
 from coordq.fleet.breakers import api as async_api_breakers
 from tests.fleet.breakers.breaker_helpers import pass_time
 from tests.raising import raises_code
@@ -161,82 +161,6 @@ def test_an_unused_breaker_does_not_exist(client: Client) -> None:
     assert client.breakers.states("api") == {"api": "closed"}
 
 
-# -- retries ---------------------------------------------------------------------------------------
-
-
-def test_a_call_is_retried_until_it_succeeds(client: Client) -> None:
-    """The retry budget allows a few retries from the start."""
-    outcomes = iter([CallFailed, CallFailed, "done"])
-
-    def work() -> str:
-        outcome = next(outcomes)
-        if outcome is CallFailed:
-            raise CallFailed
-        return str(outcome)
-
-    assert client.breakers.call("api", work, delay=0) == "done"
-
-
-def test_the_retry_budget_limits_retries(client: Client) -> None:
-    """Two hundred failing calls cause a fifth more attempts, not three times as many."""
-    made = 0
-
-    def work() -> None:
-        nonlocal made
-        made += 1
-        raise CallFailed
-
-    client.breakers.close("api")
-    for _ in range(200):
-        with pytest.raises(CallFailed):
-            client.breakers.call("api", work, retries=2, delay=0)
-
-    assert 200 < made <= 243
-
-
-def test_rejected_calls_and_ignored_errors_are_not_retried(client: Client) -> None:
-    """A second try would end the same way."""
-    made = 0
-
-    def work() -> None:
-        nonlocal made
-        made += 1
-        raise ValueError
-
-    with pytest.raises(ValueError):  # noqa: PT011 - there is nothing to match
-        client.breakers.call("api", work, ignore=(ValueError,), delay=0)
-    client.breakers.open("api")
-    wait_until(lambda: refused(client), within=20)
-    with pytest.raises(BreakerOpen):
-        client.breakers.call("api", work, delay=0)
-
-    assert made == 1
-
-
-# -- bulkheads -------------------------------------------------------------------------------------
-
-
-def test_a_bulkhead_limits_concurrent_calls(client: Client) -> None:
-    """A subject that hangs cannot block all threads of the process."""
-    with client.breakers.guard("api", concurrency=2), client.breakers.guard("api", concurrency=2):
-        with pytest.raises(BulkheadFull), client.breakers.guard("api", concurrency=2):
-            raise AssertionError("it was called")
-        with client.breakers.guard("db", concurrency=2):
-            pass
-
-    assert client.breakers.bulkhead("api").active == 0
-
-
-def test_a_rejected_call_releases_its_bulkhead_slot(client: Client) -> None:
-    """Otherwise an open breaker would fill the bulkhead."""
-    client.breakers.open("api")
-    for _ in range(3):
-        with pytest.raises(BreakerOpen), client.breakers.guard("api", concurrency=1):
-            pass
-
-    assert client.breakers.bulkhead("api").active == 0
-
-
 def test_threads_share_a_client(client: Client) -> None:
     """No call is lost from the counts."""
 
@@ -269,10 +193,11 @@ def test_the_async_client_has_the_same_methods(
 
             for _ in range(5):
                 with pytest.raises(CallFailed):
-                    async with breakers.guard("api", concurrency=3):
+                    async with breakers.guard("api"):
                         await work()
             with pytest.raises(BreakerOpen):
-                await breakers.call("api", work)
+                async with breakers.guard("api"):
+                    await work()
             assert (await breakers.get("api")).opened == 1
             assert (await breakers.reset("api")).state == "closed"
             assert (await breakers.close("api")).forced == "closed"
@@ -304,27 +229,6 @@ def test_a_cancelled_call_is_not_a_failure(redis_url: str, namespace: str) -> No
             assert await client.breakers.states("api") == {"api": "closed"}
 
     asyncio.run(main())
-
-
-def test_async_retries_are_budgeted(redis_url: str, namespace: str) -> None:
-    """The budget is the same as in the sync client."""
-
-    async def main() -> int:
-        made = 0
-        async with coordq.connect_async(redis_url, namespace=namespace) as client:
-
-            async def work() -> None:
-                nonlocal made
-                made += 1
-                raise CallFailed
-
-            await client.breakers.close("api")
-            for _ in range(100):
-                with pytest.raises(CallFailed):
-                    await client.breakers.call("api", work, retries=2, delay=0)
-        return made
-
-    assert 100 < asyncio.run(main()) <= 123
 
 
 # -- without Redis ---------------------------------------------------------------------------------

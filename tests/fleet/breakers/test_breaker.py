@@ -13,7 +13,6 @@ from coordq.engine import scripts
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import InvalidInput, UnrecognizedData
 from coordq.fleet.breakers import calls
-from coordq.fleet.breakers.bulkhead import check_limit
 from coordq.fleet.breakers.calls import CallReport
 from coordq.fleet.breakers.model import Thresholds, make_thresholds, read_thresholds
 from tests.fleet.breakers.breaker_helpers import (
@@ -376,10 +375,6 @@ def test_invalid_subjects_are_refused(subject: Any) -> None:
         lambda: calls.record_calls("api", CallReport(failures=10**9)),
         lambda: calls.override("api", "ajar", by="ada"),
         lambda: calls.override("api", "open", by=5),  # type: ignore[arg-type]
-        lambda: check_limit(-1, 0),
-        lambda: check_limit(1.5, 0),
-        lambda: check_limit(1, -1),
-        lambda: check_limit(1, float("nan")),
     ],
 )
 def test_other_invalid_input_is_refused(make_call: Callable[[], object]) -> None:

@@ -91,9 +91,8 @@ async def find_job(engine: AsyncEngine, job_id: str) -> RQJob:
     job = await read_job(engine, job_id)
     if job is None:
         raise TaskNotFound(
-            f"There is no task and no RQ job with the id {job_id!r:.200}: it never existed, has "
-            "expired, or got a new id from `coordq rq move`. RQ keeps a finished job for 500 "
-            "seconds by default (result_ttl).",
+            f"There is no task and no RQ job with the id {job_id!r:.200}: it never existed, or "
+            "has expired. RQ keeps a finished job for 500 seconds by default (result_ttl).",
             id=job_id,
         )
     if job.status == "failed":

@@ -94,12 +94,12 @@ def _is_given(name: str) -> bool:
     return click.get_current_context().get_parameter_source(name) != ParameterSource.DEFAULT
 
 
-def url_for_rq(cli: GlobalOptions, rq: RQSettings | None = None) -> str:
+def url_for_rq(cli: GlobalOptions, rq: RQSettings) -> str:
     """The address of Redis: coordq's if one is set, else the one that RQ's worker would use."""
     url = cli.url
     if url is None and (settings.get("URL") or settings.is_empty("URL")):
         url = settings.get("URL", "")
-    if rq is not None and (rq.django or rq.flask):
+    if rq.django or rq.flask:
         from coordq.integrations.rq.requirements import ask_project
 
         url = ask_project(rq, url, cli.namespace)
