@@ -54,7 +54,7 @@ class AsyncClient:
     tenants: AsyncTenantsAPI
     """Tenants, and their shares of the queues."""
     limits: AsyncLimitsAPI
-    """Rate limits, concurrency limits and budgets."""
+    """Rate limits, concurrency limits and quotas."""
     schedules: AsyncSchedulesAPI
     """Tasks that are enqueued at intervals or by cron."""
     flows: AsyncFlowsAPI

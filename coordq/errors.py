@@ -333,7 +333,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A list of judges is damaged, forged, outdated or breaks a rule. The message says "
             "which."
         ),
-        "invalid-limit": "A rate, concurrency, budget or weight is invalid. Correct it.",
+        "invalid-limit": "A rate, concurrency, quota, budget or weight is invalid. Correct it.",
         "invalid-memory-entry": (
             "A text, trace or decision for the memory is malformed. Facts: field to correct."
         ),

@@ -228,7 +228,7 @@ LUA_KEYS = {
     "spawners": (
         "Fleets that `coordq fleet up` runs, and their last heartbeats: ZSET; shard 0 only."
     ),
-    "spent:<slot>": "Units of a budget that are spent: STRING, expires with the period.",
+    "spent:<slot>": "Units of a quota that are spent: STRING, expires with the period.",
     "store-binding": (
         "The consensus store that elects the leaders, see supervisor/lib/election_mode: HASH."
     ),

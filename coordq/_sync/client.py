@@ -53,7 +53,7 @@ class Client:
     tenants: TenantsAPI
     """Tenants, and their shares of the queues."""
     limits: LimitsAPI
-    """Rate limits, concurrency limits and budgets."""
+    """Rate limits, concurrency limits and quotas."""
     schedules: SchedulesAPI
     """Tasks that are enqueued at intervals or by cron."""
     flows: FlowsAPI

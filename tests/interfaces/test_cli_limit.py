@@ -12,7 +12,7 @@ from tests.fixtures.commands import Shell
 
 def test_set_passes_all_options(shell: Shell, client: Client) -> None:
     """Each option reaches the limit."""
-    words = "openai --rate 100/min --burst 5 --concurrency 4 --on-conflict skip --budget 50/day"
+    words = "openai --rate 100/min --burst 5 --concurrency 4 --on-conflict skip --quota 50/day"
 
     said = shell.line("queue", "limit", "set", *shlex.split(words))
 
@@ -26,7 +26,7 @@ def test_set_passes_all_options(shell: Shell, client: Client) -> None:
         "burst": 5,
         "concurrency": 4,
         "on_conflict": "skip",
-        "budget": (50, 86_400),
+        "quota": (50, 86_400),
     }
 
 

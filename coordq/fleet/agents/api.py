@@ -364,11 +364,11 @@ class AsyncAgentsAPI(AsyncAPIBase):
         if stand_in is not None and check_agent_name(stand_in) == name:
             raise Refused(f"Agent {name!r} cannot stand in for itself.", name=name)
         with cache_invalidation.AGENTS.changing():
-            verdict = await self._engine.run(calls.set_stand_in(name, stand_in or "", set_by=by))
-        if verdict in ("unknown", "nobody"):
-            missing = name if verdict == "unknown" else stand_in
+            status = await self._engine.run(calls.set_stand_in(name, stand_in or "", set_by=by))
+        if status in ("unknown", "nobody"):
+            missing = name if status == "unknown" else stand_in
             raise AgentNotFound(f"There is no agent {missing!r}.", name=missing)
-        if verdict == "circle":
+        if status == "circle":
             raise Refused(
                 f"Agent {stand_in!r} cannot stand in for {name!r}, which stands in for it, perhaps "
                 "through others: end that replacement first.",

@@ -88,10 +88,10 @@ class AsyncDelivery:
         """Makes the message a dead letter of this group."""
         await self._settle("d", reason=" ".join(reason.split()))
 
-    async def _settle(self, verdict: str, **more: Any) -> None:
+    async def _settle(self, action: str, **more: Any) -> None:
         if self.entry.finish():
             try:
-                await self._buffer.settle(settlements(verdict, [self.entry], **more))
+                await self._buffer.settle(settlements(action, [self.entry], **more))
             except BaseException:
                 self.entry.undo()
                 raise

@@ -98,8 +98,8 @@ class AsyncFleetAPI(AsyncAPIBase):
         )
         silence_ms = int(SUSPECT_BEATS[0] * known.beat_ms)
         for shard in range(self._shards):
-            verdict = await self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
-            if verdict == "alive":
+            outcome = await self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
+            if outcome == "alive":
                 raise Refused(
                     f"Worker {worker!r} sent a heartbeat within {format_duration(silence_ms)}. "
                     f"To end it, use `coordq fleet workers stop {worker}`.",

@@ -39,7 +39,7 @@ execution_options = option_group(
     ),
     option("--tenant NAME", "The tenant that the task belongs to."),
     option("--limit NAME[:KEY]", "A limit that the task counts against.", multiple=True),
-    option("--cost UNITS", "Units it uses of a budget. Default: 1.", type=float),
+    option("--cost UNITS", "Units it uses of a limit's quota. Default: 1.", type=float),
     option("--budget UNITS", "Units that it and its descendants may spend.", type=float),
     option("--header", "Metadata for the handler.", multiple=True, type=PAIR),
     option(

@@ -129,7 +129,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.
 
         Args:
-            cost: What the run has spent, in units of budgets. By default the cost that the task
+            cost: What the run has spent, in units of quotas. By default the cost that the task
                 declared.
 
         Raises:

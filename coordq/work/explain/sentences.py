@@ -306,9 +306,9 @@ def _when_limit_allows(wait: LimitWait) -> str:
         return f"the limit is paused for another {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:
         return f"{view.running} running tasks hold all its slots, and one has to end first"
-    if limit is not None and limit.budget is not None and view.spent >= limit.budget[0]:
+    if limit is not None and limit.quota is not None and view.spent >= limit.quota[0]:
         next_period = format_duration(view.next_start_ms)
-        return f"the budget is spent, and its next period begins in {next_period}"
+        return f"the quota is spent, and its next period begins in {next_period}"
     wait_ms = wait.starts_in_ms
     return (
         f"it may start in about {format_duration(wait_ms)}"

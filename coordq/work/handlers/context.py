@@ -275,7 +275,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         return self._must_be_awaited("blocked", call)
 
     def spend(self, units: float) -> None:
-        """Report units (tokens, cents) that were spent, for the budgets of the task and its limits.
+        """Report units (tokens, cents) that were spent, for the task's budgets and quotas.
 
         It does not block. The first report replaces the cost that the task declared. Call it inside
         the step that spent the units: outside a step it counts again in each run. The tasks of a

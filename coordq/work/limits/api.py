@@ -37,7 +37,7 @@ class AsyncLimitsAPI(AsyncAPIBase):
             concurrency (int): How many tasks may run at once. Those that run already do not count.
             on_conflict (str): What happens at `concurrency`: "queue" (wait), "cancel-oldest",
                 "cancel-newest" or "skip" (cancel the new task).
-            budget (str | tuple): Units in a period, such as "50000/day"; see `cost=` and
+            quota (str | tuple): Units in a period, such as "50000/day"; see `cost=` and
                 `ctx.spend`.
 
         Raises:

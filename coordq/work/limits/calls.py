@@ -27,7 +27,7 @@ class LimitView(JSONFields):
     running: int
     """How many tasks hold a slot; also those that run again after a crash."""
     spent: float
-    """Units spent in the current period of the budget."""
+    """Units spent in the current period of the quota."""
     waiting: int
     """How many tasks wait for it."""
     tokens: int | None

@@ -1,4 +1,4 @@
-"""Named limits on starts per time (rate), running tasks (concurrency) and spending (budget).
+"""Named limits on starts per time (rate), running tasks (concurrency) and spending (quota).
 
 lua/limits/lib/limit_state.lua and lua/limits/lib/limit_admission.lua decide when a task may start.
 A task counts against the limits that it names, such as `openai` or `openai:gpt-4`, and against
@@ -42,6 +42,8 @@ LIMITS_MAX: Final = 8
 """How many one task may name."""
 PERIOD_MIN_S: Final = 0.001
 PERIOD_MAX_S: Final = 366 * 86_400.0
+_STORED_QUOTA: Final = "budget"
+"""The name of the quota in the stored JSON of a limit."""
 
 _UNITS: Final = {
     "s": 1,
@@ -78,7 +80,7 @@ def _check_period(field: str, given: object, shown_value: object) -> float:
 
 
 def read_rate(field: str, given: object) -> Rate:
-    """Read a rate or budget: text such as "100/min", or (amount, seconds).
+    """Read a rate or quota: text such as "100/min", or (amount, seconds).
 
     Raises InvalidInput (invalid-limit).
     """
@@ -122,7 +124,7 @@ def _check_amount(field: str, given: object, shown_value: object) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Limit(JSONFields):
-    """A limit; at least one of rate, concurrency and budget is set."""
+    """A limit; at least one of rate, concurrency and quota is set."""
 
     name: str
     rate: Rate | None = None
@@ -137,7 +139,7 @@ class Limit(JSONFields):
     """How many may run at once; 0: any number."""
     on_conflict: str = "queue"
     """What happens to a task when that many run: queue, cancel-oldest, cancel-newest or skip."""
-    budget: Rate | None = None
+    quota: Rate | None = None
     """How many units may be spent in how many seconds; periods are counted from 1970, UTC."""
 
     def __post_init__(self) -> None:
@@ -152,7 +154,10 @@ class Limit(JSONFields):
     def to_redis(self, shards: int = 1) -> str:
         """Its value in HASH limits, on each of so many shards."""
         rate, period_s = self.rate or (0, 0)
-        budget, budget_s = self.budget or (0, 0)
+        quota, quota_s = self.quota or (0, 0)
+        settings = self.non_default_settings()
+        if self.quota:
+            settings[_STORED_QUOTA] = settings.pop("quota")
         parts = (
             int(rate),
             round(period_s * 1e6),
@@ -160,9 +165,9 @@ class Limit(JSONFields):
             WINDOWS[self.window].upper() if shards > 1 else WINDOWS[self.window],
             self.concurrency,
             ON_CONFLICT[self.on_conflict],
-            format_decimal(budget),
-            round(budget_s * 1000),
-            json.dumps(self.non_default_settings(), separators=(",", ":")),
+            format_decimal(quota),
+            round(quota_s * 1000),
+            json.dumps(settings, separators=(",", ":")),
         )
         return " ".join(map(str, parts))
 
@@ -176,8 +181,8 @@ class Limit(JSONFields):
         if self.concurrency:
             policy = f", else {self.on_conflict}" if self.on_conflict != "queue" else ""
             parts.append(f"{self.concurrency} at once{policy}")
-        if self.budget:
-            parts.append(f"{format_decimal(self.budget[0])} units in {self.budget[1]:g} s")
+        if self.quota:
+            parts.append(f"{format_decimal(self.quota[0])} units in {self.quota[1]:g} s")
         return "; ".join(parts)
 
 
@@ -196,10 +201,10 @@ def _check_limit(limit: Limit) -> None:
     _check_choice("on_conflict", limit.on_conflict, ON_CONFLICT)
     _check_whole("burst", limit.burst, AMOUNT_MAX)
     _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
-    if not (limit.rate or limit.concurrency or limit.budget):
+    if not (limit.rate or limit.concurrency or limit.quota):
         raise _invalid(
             "rate",
-            f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or budget=; "
+            f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or quota=; "
             "delete it with limits.delete.",
         )
     sliding = limit.window == "sliding"
@@ -223,7 +228,7 @@ def _check_limit(limit: Limit) -> None:
 
 
 def make_limit(name: object, **given: Any) -> Limit:
-    """Make a limit; for the settings see `Limit`. Rate and budget may be text.
+    """Make a limit; for the settings see `Limit`. Rate and quota may be text.
 
     Raises InvalidInput (invalid-limit, invalid-name).
     """
@@ -232,7 +237,7 @@ def make_limit(name: object, **given: Any) -> Limit:
         if field not in known:
             hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
             raise _invalid(field, f"A limit has no setting {field!r}{hint}")
-    for field in ("rate", "budget"):
+    for field in ("rate", "quota"):
         if given.get(field) is not None:
             given[field] = read_rate(field, given[field])
     slot = encode_limit_name(name)
@@ -304,7 +309,9 @@ def read_limit(slot: str, text: bytes | None) -> Limit | None:
         return None
     try:
         given = read_json(text.split(b" ", 8)[8])
-        for field in ("rate", "budget"):
+        if _STORED_QUOTA in check_shape(given, dict):
+            given["quota"] = given.pop(_STORED_QUOTA)
+        for field in ("rate", "quota"):
             if field in given:
                 given[field] = tuple(check_shape(given[field], [float]))
         return Limit(slot, **given)

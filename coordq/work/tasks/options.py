@@ -112,7 +112,7 @@ class TaskOptions:
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
     a name such as `openai`, or a name with a key, such as `openai:gpt-4`."""
     cost: float = 1
-    """The units that the task takes from budgets, until `ctx.spend` reports the real number."""
+    """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None = None
     """The customer for whom the task runs. Tenants share a queue by their weights. A spawned task
     inherits the tenant of its parent."""

@@ -83,7 +83,7 @@ class TaskSpec:
     limits: tuple[str, ...] = ()
     """The limits that it names itself; keys are percent-encoded."""
     cost: float = 1
-    """Units that it takes from budgets."""
+    """Units that it takes from quotas."""
     budget: float | None = None
     """The budget that it was enqueued with; see `client.tasks.budgets` for the current one."""
     inherited_budgets: tuple[str, ...] = ()

@@ -71,7 +71,7 @@ async def tasks(run: ScenarioRun) -> None:
 @with_values
 async def tasks_with_options(run: ScenarioRun) -> None:
     """Tasks that each have a name, a tenant, a key of a limit and a unique key of their own."""
-    await run.client.limits.set(run.name, concurrency=1, rate="1000/s", budget="1000000/day")
+    await run.client.limits.set(run.name, concurrency=1, rate="1000/s", quota="1000000/day")
     await run.client.limits.pause(run.name)
     options: Any = {"queue": run.name, "expires": HOUR_S, "headers": {"h": "x" * 3000}}
     await run_concurrently(

@@ -159,14 +159,14 @@ def test_changes_by_version_lose_nothing(engine: Engine, shard: ShardClient) -> 
     engine.run(calls.register_agent("ann", ANN))
 
     def add(number: int) -> None:
-        verdict = "conflict"
-        while verdict == "conflict":
+        status = "conflict"
+        while status == "conflict":
             record = engine.run(calls.get_agents(live=False)).records["ann"]
             assert record is not None
             words = json.loads(record.overrides).get("interests", "")
             said = json.dumps({"interests": f"{words} w{number}"})
             change = calls.override_agent("ann", said, version=record.version, by="eve")
-            verdict = engine.run(change).status
+            status = engine.run(change).status
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(add, range(8)))

@@ -88,11 +88,9 @@ class BusShard:
         """Receive messages, and return their bodies."""
         return [each.message().body for each in self.receive(*names, **options).entries]
 
-    def settle(
-        self, verdict: str, *given: ReceivedEntry, consumer: str = "r1", **more: Any
-    ) -> None:
-        """Settle messages with one verdict."""
-        self.receive(want=0, consumer=consumer, settlements=settle_all(verdict, given, **more))
+    def settle(self, action: str, *given: ReceivedEntry, consumer: str = "r1", **more: Any) -> None:
+        """Settle messages with one action."""
+        self.receive(want=0, consumer=consumer, settlements=settle_all(action, given, **more))
 
     def ack(self, *given: ReceivedEntry, consumer: str = "r1") -> None:
         """Acknowledge messages."""

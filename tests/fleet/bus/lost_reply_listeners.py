@@ -1,4 +1,4 @@
-"""Lost-reply cases for the scripts and verdicts that only workers use."""
+"""Lost-reply cases for the scripts and settlements that only workers use."""
 
 from __future__ import annotations
 

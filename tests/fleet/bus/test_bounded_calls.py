@@ -102,8 +102,8 @@ def test_many_topics_are_published_read_and_settled_in_pages(bus: BusShard) -> N
 
     published = measure(bus.engine, publishing(*(f"t.{number}" for number in range(200))))
     entries = receive_all(bus, "g")
-    verdicts = settle_all("a", entries[:100]) + settle_all("d", entries[100:])
-    call = ack_and_receive(0, "r1", ["g"], limit=0, nonce=nonce(), settlements=verdicts)
+    settlements = settle_all("a", entries[:100]) + settle_all("d", entries[100:])
+    call = ack_and_receive(0, "r1", ["g"], limit=0, nonce=nonce(), settlements=settlements)
     settled = measure(bus.engine, call)
 
     assert max(published.commands, settled.commands) < COMMANDS_MAX

@@ -171,22 +171,22 @@ class Bus(RuleBasedStateMachine):
         if group.find(body) is not None:
             group.done(body)
 
-    @rule(number=any_of, verdict=st.sampled_from("nrd"), delay=st.sampled_from((0, LONG_MS)))
-    def reject(self, number: int, verdict: str, delay: int) -> None:
+    @rule(number=any_of, action=st.sampled_from("nrd"), delay=st.sampled_from((0, LONG_MS)))
+    def reject(self, number: int, action: str, delay: int) -> None:
         """Only the holder can reject a message, and only in its last delivery."""
         if not self.given:
             return
         consumer, given, body = self.given[number % len(self.given)]
-        self.bus.settle(verdict, given, consumer=consumer, delay_ms=delay)
+        self.bus.settle(action, given, consumer=consumer, delay_ms=delay)
         group = self.model.groups[given.group]
         message = group.find(body)
         if message is None or message.holder != consumer or message.attempts != given.attempt:
             return
-        if verdict == "d" or (verdict == "n" and message.attempts >= group.deliveries):
+        if action == "d" or (action == "n" and message.attempts >= group.deliveries):
             group.done(body, dead=True)
             return
         message.holder, message.due = "", delay == 0
-        message.attempts -= verdict == "r"
+        message.attempts -= action == "r"
 
     @rule(number=any_of)
     def extend(self, number: int) -> None:

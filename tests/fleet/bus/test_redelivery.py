@@ -42,8 +42,8 @@ def test_only_the_holder_can_reject_a_message(bus: BusShard) -> None:
     assert bus.dead_letters() == []
 
 
-@pytest.mark.parametrize("verdict", ["n", "r", "d"])
-def test_an_expired_delivery_cannot_return_a_later_one(bus: BusShard, verdict: str) -> None:
+@pytest.mark.parametrize("action", ["n", "r", "d"])
+def test_an_expired_delivery_cannot_return_a_later_one(bus: BusShard, action: str) -> None:
     """A consumer may receive its own message again while it still handles the first delivery."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
@@ -51,13 +51,13 @@ def test_an_expired_delivery_cannot_return_a_later_one(bus: BusShard, verdict: s
     bus.pass_time(31_000)
     (second,) = bus.receive("g").entries
 
-    bus.settle(verdict, first, delay_ms=0, reason="over")
+    bus.settle(action, first, delay_ms=0, reason="over")
 
     assert bus.receive("g").entries == ()
     assert bus.dead_letters() == []
-    bus.settle(verdict, second, delay_ms=0, reason="over")
+    bus.settle(action, second, delay_ms=0, reason="over")
     again = [each.attempt for each in bus.receive("g").entries]
-    assert (again, len(bus.dead_letters())) == {"n": ([3], 0), "r": ([2], 0), "d": ([], 1)}[verdict]
+    assert (again, len(bus.dead_letters())) == {"n": ([3], 0), "r": ([2], 0), "d": ([], 1)}[action]
 
 
 def test_a_returned_message_was_not_delivered(bus: BusShard) -> None:

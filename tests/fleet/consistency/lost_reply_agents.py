@@ -123,8 +123,8 @@ def set_stand_in(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It starts once."""
     register_external(shard, "ann", "bob")
 
-    def check(verdict: Any) -> None:
-        assert verdict == "ok"
+    def check(status: Any) -> None:
+        assert status == "ok"
         assert kinds(shard).count("stand-in") == 1
 
     return calls.set_stand_in("ann", "bob", set_by="eve"), check

@@ -193,9 +193,9 @@ def test_a_limit_holds(fleet: Client) -> None:
         task.finish()
 
 
-def test_the_reported_cost_is_taken_from_the_budget(fleet: Client) -> None:
+def test_the_reported_cost_is_taken_from_the_quota(fleet: Client) -> None:
     """As that of `ctx.spend`."""
-    fleet.limits.set("tokens", budget="100/day")
+    fleet.limits.set("tokens", quota="100/day")
     fleet.tasks.enqueue_many([("a", {})] * 2, limits=["tokens"])
     take(fleet).finish(cost=100)
 

@@ -90,7 +90,7 @@ def get_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def claim_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The same task is returned, and has paid once."""
-    allow(shard, "openai", concurrency=1, budget="10/365days")
+    allow(shard, "openai", concurrency=1, quota="10/365days")
     enqueue_limited(shard, 3, "openai")
 
     def check(claimed: Any) -> None:
@@ -104,7 +104,7 @@ def claim_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def finish_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     """Its slot goes to one other task, and its cost is corrected once."""
-    allow(shard, "openai", concurrency=1, budget="1000/365days")
+    allow(shard, "openai", concurrency=1, quota="1000/365days")
     enqueue_limited(shard, 3, "openai")
     held = shard.claim_only()
     shard.claim(5)
@@ -121,7 +121,7 @@ def finish_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def spend_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The units are booked once, and the declared cost is given back once."""
-    allow(shard, "openai", budget="1000/365days")
+    allow(shard, "openai", quota="1000/365days")
     enqueue_limited(shard, 2, "openai", cost=100)
     held, _ = shard.claim(2).claims
 

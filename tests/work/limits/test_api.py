@@ -103,7 +103,7 @@ def test_shards_share_the_limit_of_a_queue(sharded_url: str) -> None:
 async def test_the_async_client_behaves_the_same(url: str) -> None:
     """Each method is called once."""
     async with coordq.connect_async(url) as client:
-        await client.limits.set("openai", budget="5/day")
+        await client.limits.set("openai", quota="5/day")
         await client.limits.pause("openai", 60)
 
         (view,) = await client.limits.list()

@@ -81,7 +81,7 @@ def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> It
     paid.clear()
     go_on.clear()
     with coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made:
-        made.limits.set("tenant", budget=PERIOD)
+        made.limits.set("tenant", quota=PERIOD)
         with InProcessWorker(made, agent):
             yield made
             go_on.set()

@@ -12,7 +12,7 @@ from tests.work.tasks.test_full_redis import fill, server, shard, shared  # noqa
 
 def test_a_slot_goes_to_the_next_task(server: Server, shard: ShardClient) -> None:  # noqa: F811 - a fixture
     """The task that waits was accepted before."""
-    set_limit(shard, "api", concurrency=1, rate="1000/s", budget="100/day")
+    set_limit(shard, "api", concurrency=1, rate="1000/s", quota="100/day")
     enqueue_limited(shard, 3, "api")
     held = shard.claim_only()
     shard.claim(5)

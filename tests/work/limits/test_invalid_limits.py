@@ -35,8 +35,8 @@ BAD: list[tuple[str, dict[str, Any], str]] = [
     ("x", {"rate": (5, "1")}, "seconds or a timedelta"),
     ("x", {"rate": (True, 1)}, "is not a number"),
     ("x", {"rate": (5, float("inf"))}, "between a millisecond and a year"),
-    ("x", {"budget": "0/day"}, "above 0"),
-    ("x", {"budget": "lots"}, "amount and a period"),
+    ("x", {"quota": "0/day"}, "above 0"),
+    ("x", {"quota": "lots"}, "amount and a period"),
     ("x", {"concurrency": -1}, "whole number"),
     ("x", {"concurrency": 1.5}, "whole number"),
     ("x", {"concurrency": True}, "whole number"),
@@ -99,7 +99,7 @@ def test_an_invalid_limit_of_a_task_is_refused(options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("units", [-1, float("inf"), float("nan"), "5", None, True])
 def test_an_invalid_amount_cannot_be_spent(units: Any) -> None:
-    """A budget that was NaN once would stay so."""
+    """A quota that was NaN once would stay so."""
     with raises_code("invalid-limit"):
         check_units("spend", units)
 
@@ -130,9 +130,10 @@ def test_rates_can_be_text_or_amount_and_period(said: Any, rate: tuple[float, fl
 
 def test_a_limit_can_be_written_and_read() -> None:
     """Text that coordq did not write gives none."""
-    made = make_limit("x", rate="5/s", burst=3, concurrency=2, on_conflict="skip", budget="2.5/day")
+    made = make_limit("x", rate="5/s", burst=3, concurrency=2, on_conflict="skip", quota="2.5/day")
 
     assert read_limit("x", made.to_redis().encode()) == made
+    assert made.to_redis().endswith('"budget":[2.5,86400.0]}')  # the stored name of the quota
     assert read_limit("x", b"nonsense") is None
     assert read_limit("x", b'0 0 0 b 0 q 0 0 {"rate": 7}') is None
 

@@ -12,7 +12,7 @@ from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, 
 from tests.work.shard_client import ShardClient, claim_request
 
 LONG, LONG_MS = "52weeks", 52 * 7 * 86_400_000
-"""A period of a budget that hardly ever ends in the middle of a test, as a day does at midnight."""
+"""A period of a quota that hardly ever ends in the middle of a test, as a day does at midnight."""
 
 # -- slots -------------------------------------------------------------------------------------
 
@@ -64,7 +64,7 @@ def test_a_released_task_has_no_slot_but_has_paid(shard: ShardClient) -> None:
 @pytest.mark.parametrize("end", ["reclaim", "crash"])
 def test_a_recovering_task_waits_for_no_limit(shard: ShardClient, end: str) -> None:
     """It keeps its slot and its charges, and its next run starts at once."""
-    set_limit(shard, "openai", concurrency=1, rate="1/hour", budget="1/day")
+    set_limit(shard, "openai", concurrency=1, rate="1/hour", quota="1/day")
     first, _ = enqueue_limited(shard, 2, "openai")
     held = shard.claim_only()
     shard.claim(10)
@@ -147,7 +147,7 @@ def test_queues_names_and_tenants_count_automatically(shard: ShardClient, name: 
 
 def test_a_task_takes_all_its_slots_or_none(shard: ShardClient) -> None:
     """If one limit refuses it, it is not charged by the other."""
-    set_limit(shard, "wide", concurrency=5, rate="100/hour", budget=f"100/{LONG}")
+    set_limit(shard, "wide", concurrency=5, rate="100/hour", quota=f"100/{LONG}")
     set_limit(shard, "narrow", concurrency=1)
     enqueue_limited(shard, 4, "wide", "narrow")
 
@@ -326,12 +326,12 @@ def test_the_longer_of_two_pauses_counts(shard: ShardClient) -> None:
     assert shard.run(calls.pause_limit(0, "openai", 1_000)) > 50_000
 
 
-# -- budgets -----------------------------------------------------------------------------------
+# -- quotas -----------------------------------------------------------------------------------
 
 
-def test_a_budget_is_spent_by_declared_costs(shard: ShardClient) -> None:
+def test_a_quota_is_spent_by_declared_costs(shard: ShardClient) -> None:
     """A task that does not fit waits for the next period."""
-    set_limit(shard, "tenant:acme", budget=f"100/{LONG}")
+    set_limit(shard, "tenant:acme", quota=f"100/{LONG}")
     for cost in (60, 30, 20, 5):
         shard.enqueue(tenant="acme", cost=cost)
 
@@ -345,7 +345,7 @@ def test_a_budget_is_spent_by_declared_costs(shard: ShardClient) -> None:
 
 def test_reported_costs_replace_declared_ones(shard: ShardClient) -> None:
     """A lower cost gives room at once, and a higher one counts, too."""
-    set_limit(shard, "llm", budget=f"100/{LONG}")
+    set_limit(shard, "llm", quota=f"100/{LONG}")
     enqueue_limited(shard, 2, "llm", cost=80)
     held = shard.claim_only()
     shard.claim(10)
@@ -365,7 +365,7 @@ def test_a_declared_cost_is_given_back_only_to_the_period_that_was_charged(
     shard: ShardClient, paid_days_ago: int, expected: int
 ) -> None:
     """A task may wait into the next period before it first reports a cost."""
-    set_limit(shard, "llm", budget="1000/365days")
+    set_limit(shard, "llm", quota="1000/365days")
     enqueue_limited(shard, 2, "llm", cost=100)
     held, _ = shard.claim(2).claims
     shard.finish(TaskOutcome("release", held.id, held.fence))
@@ -378,9 +378,9 @@ def test_a_declared_cost_is_given_back_only_to_the_period_that_was_charged(
     assert get_limit(shard, "llm").spent == expected
 
 
-def test_a_task_above_the_budget_starts_in_a_new_period(shard: ShardClient) -> None:
+def test_a_task_above_the_quota_starts_in_a_new_period(shard: ShardClient) -> None:
     """Otherwise it would wait for ever."""
-    set_limit(shard, "llm", budget="10/day")
+    set_limit(shard, "llm", quota="10/day")
     enqueue_limited(shard, 2, "llm", cost=50)
 
     assert len(shard.claim(10).claims) == 1

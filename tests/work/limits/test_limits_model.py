@@ -62,16 +62,16 @@ class LimitsMachine(RuleBasedStateMachine):
         most=st.integers(0, 3),
         rate=st.sampled_from((None, "2/hour", "5/min")),
         window=st.sampled_from(("bucket", "sliding")),
-        budget=st.sampled_from((None, "3/day")),
+        quota=st.sampled_from((None, "3/day")),
     )
     def set_limit(
-        self, name: str, most: int, rate: str | None, window: str, budget: str | None
+        self, name: str, most: int, rate: str | None, window: str, quota: str | None
     ) -> None:
         """Set or change a limit."""
-        if not (most or rate or budget):
+        if not (most or rate or quota):
             return
         window = window if rate else "bucket"
-        allow(self.shard, name, concurrency=most, rate=rate, window=window, budget=budget)
+        allow(self.shard, name, concurrency=most, rate=rate, window=window, quota=quota)
         self.most[name] = most
 
     @rule(name=st.sampled_from(NAMES))

@@ -186,7 +186,7 @@ class AsyncWorkHistoryAPI(AsyncAPIBase):
 
         The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
         status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
-        At most 24 of a plan are kept, and fewer when those of all plans exceed their budget.
+        At most 24 of a plan are kept, and fewer when those of all plans take too much space.
         """
         view = self._memory.using(SNAPSHOT_NAMESPACE)
         found = await view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)

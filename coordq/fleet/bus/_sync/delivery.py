@@ -87,10 +87,10 @@ class Delivery:
         """Makes the message a dead letter of this group."""
         self._settle("d", reason=" ".join(reason.split()))
 
-    def _settle(self, verdict: str, **more: Any) -> None:
+    def _settle(self, action: str, **more: Any) -> None:
         if self.entry.finish():
             try:
-                self._buffer.settle(settlements(verdict, [self.entry], **more))
+                self._buffer.settle(settlements(action, [self.entry], **more))
             except BaseException:
                 self.entry.undo()
                 raise

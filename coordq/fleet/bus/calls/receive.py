@@ -76,7 +76,7 @@ def _parse_place(place: str) -> tuple[str, str, bool]:
 class Settlement:
     """The outcome of messages of one group from one place."""
 
-    verdict: str
+    action: str
     """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter).
 
     Workers also use p (returned and deferred for a listener), s (a suspect begins to run) and
@@ -141,8 +141,8 @@ def ack_and_receive(
     ]
     for each in settlements:
         ids, numbers = zip(*each.entries, strict=True)
-        how = str(sum(numbers)) if each.verdict == "a" else f"{each.delay_ms} {each.reason}"
-        args += (each.verdict, each.group, each.place, how)
+        how = str(sum(numbers)) if each.action == "a" else f"{each.delay_ms} {each.reason}"
+        args += (each.action, each.group, each.place, how)
         args += (" ".join(map(str, numbers)), len(ids), *ids)
     return paged("bus/ack_and_receive", shard, args, _read_result)
 
@@ -154,14 +154,14 @@ def _limits_line(routes: dict[str, int]) -> str:
     return line
 
 
-def settle_all(verdict: str, given: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:
-    """Settlements with the same verdict for many messages."""
+def settle_all(action: str, given: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:
+    """Settlements with the same action for many messages."""
     places: dict[tuple[str, str], list[tuple[str, int]]] = {}
     for each in given:
-        number = each.size if verdict == "a" else each.attempt
+        number = each.size if action == "a" else each.attempt
         places.setdefault((each.group, each.place), []).append((each.entry_id, number))
     return [
-        Settlement(verdict, group, place, tuple(entries[at : at + BATCH_MAX]), **more)
+        Settlement(action, group, place, tuple(entries[at : at + BATCH_MAX]), **more)
         for (group, place), entries in places.items()
         for at in range(0, len(entries), BATCH_MAX)
     ]

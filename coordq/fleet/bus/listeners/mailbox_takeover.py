@@ -74,8 +74,8 @@ class StandInTracker:
         view = self._topology.view
         if message.topology_version > view.version:
             return ""  # a newer topology than ours has allowed it
-        verdict = view.can_deliver(message.sender, group[1:], message.topology_version)
-        return "" if verdict else f"topology-denied: {verdict.reason}"
+        decision = view.can_deliver(message.sender, group[1:], message.topology_version)
+        return "" if decision else f"topology-denied: {decision.reason}"
 
     async def _watch(self) -> None:
         while True:

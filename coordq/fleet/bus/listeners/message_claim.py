@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_VERDICTS_BY_SEVERITY: Final = "axdprn"
+_ACTIONS_BY_SEVERITY: Final = "axdprn"
 """The worst comes last: acknowledged, dropped, dead letter, deferred, released, to be retried."""
 
 
@@ -41,17 +41,17 @@ class ReceivedEntryState:
     """How many of its messages have not ended."""
     taken_s: float = 0.0
     """When it was received, in monotonic seconds."""
-    verdict: str = "a"
+    action: str = "a"
     delay_ms: int = 0
     reason: str = ""
 
-    def add_verdict(self, verdict: str, *, delay_ms: int = 0, reason: str = "") -> bool:
-        """Add the verdict on one message; true if it was the last. The worst verdict counts."""
+    def end_message(self, action: str, *, delay_ms: int = 0, reason: str = "") -> bool:
+        """Add the action on one message; true if it was the last. The worst action counts."""
         self.left -= 1
-        if verdict != self.verdict and _VERDICTS_BY_SEVERITY.index(
-            verdict
-        ) > _VERDICTS_BY_SEVERITY.index(self.verdict):
-            self.verdict = verdict
+        if action != self.action and _ACTIONS_BY_SEVERITY.index(
+            action
+        ) > _ACTIONS_BY_SEVERITY.index(self.action):
+            self.action = action
             self.delay_ms = delay_ms
             self.reason = reason
         return self.left == 0

@@ -195,13 +195,13 @@ class MessageConsumer:
         for consumer in self._consumers:
             consumer.schedule_fetch()  # no wake-up announces the retry of a predecessor's message
 
-    def withhold_verdicts(self) -> None:
-        """Settle no more messages, but keep their verdicts for `withheld_calls`."""
+    def withhold_settlements(self) -> None:
+        """Settle no more messages, but keep their settlements for `withheld_calls`."""
         for consumer in self._consumers:
-            consumer.withholds_verdicts = True
+            consumer.withholds_settlements = True
 
     def withheld_calls(self) -> list[Call[Any]]:
-        """The calls that settle the messages which have ended since `withhold_verdicts`."""
+        """The calls that settle the messages which have ended since `withhold_settlements`."""
         return [call for consumer in self._consumers for call in consumer.withheld_calls()]
 
     def _read_mailboxes_of_others(self, names: Iterable[str]) -> None:
@@ -462,14 +462,14 @@ class MessageConsumer:
         self,
         consumer: ShardConsumer,
         entry: ReceivedEntryState,
-        verdict: str,
+        action: str,
         *,
         delay_ms: int = 0,
         reason: str = "",
     ) -> None:
-        if entry.add_verdict(verdict, delay_ms=delay_ms, reason=reason):
+        if entry.end_message(action, delay_ms=delay_ms, reason=reason):
             consumer.settle(
-                entry.verdict, entry.received, delay_ms=entry.delay_ms, reason=entry.reason
+                entry.action, entry.received, delay_ms=entry.delay_ms, reason=entry.reason
             )
 
 

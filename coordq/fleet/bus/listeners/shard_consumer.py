@@ -1,8 +1,8 @@
 """Receives messages from one shard for a child process, extends their visibility, settles them.
 
 One connection settles what was handled and takes what is next, in one round trip. Meanwhile
-verdicts collect, and the next call takes all of them: immediate when little happens, batched under
-load. While there is nothing to take, another connection waits for wake-ups.
+settlements collect, and the next call takes all of them: immediate when little happens, batched
+under load. While there is nothing to take, another connection waits for wake-ups.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from coordq.work.process.redis_outages import RefusalBackoff
 from coordq.work.worker.shared_claim_table import SharedClaimTable
 
 SETTLED_MAX: Final = 500
-"""Verdicts in one call."""
+"""Settlements in one call."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -88,14 +88,14 @@ class ShardConsumer:
         self._joined = False
         self._refusals = RefusalBackoff(_log)
         self._nonces = _nonces()
-        self._verdicts: list[tuple[str, ReceivedEntry, int, str]] = []
-        self.withholds_verdicts = False
-        """New verdicts are not sent, but kept for `withheld_calls`."""
+        self._unsent: list[tuple[str, ReceivedEntry, int, str]] = []
+        self.withholds_settlements = False
+        """New settlements are not sent, but kept for `withheld_calls`."""
         self._withheld: list[tuple[str, ReceivedEntry, int, str]] = []
         self._fetch_wanted = True
         """There may be messages to take."""
         self._wakeup = asyncio.Event()
-        """There are verdicts to send, or messages may be taken."""
+        """There are settlements to send, or messages may be taken."""
         self._wakeup_waiter = WakeupWaiter(
             shard,
             engine=engine,
@@ -145,19 +145,19 @@ class ShardConsumer:
     # -- receiving and settling ----------------------------------------------------------------
 
     def settle(
-        self, verdict: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
+        self, action: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
     ) -> None:
-        """Queue the verdict on an entry, see `Settlement`."""
-        if self.withholds_verdicts:
-            self._withheld.append((verdict, received, delay_ms, reason))
+        """Queue the action on an entry, see `Settlement`."""
+        if self.withholds_settlements:
+            self._withheld.append((action, received, delay_ms, reason))
             return
-        self._verdicts.append((verdict, received, delay_ms, reason))
-        if verdict != "a":
+        self._unsent.append((action, received, delay_ms, reason))
+        if action != "a":
             self._fetch_wanted = True  # to learn when it is due again
         self._wakeup.set()
 
     def withheld_calls(self) -> Iterator[Call[ReceiveResult]]:
-        """The calls that send the verdicts which were withheld."""
+        """The calls that send the settlements which were withheld."""
         for settlement in _settlements(self._withheld):
             yield ack_and_receive(
                 self.shard,
@@ -170,7 +170,7 @@ class ShardConsumer:
             )
 
     async def flush(self) -> None:
-        """Wait until Redis has all verdicts that were queued."""
+        """Wait until Redis has all settlements that were queued."""
         self._flushes.append(flushed := asyncio.Event())
         self._wakeup.set()
         await flushed.wait()
@@ -201,17 +201,17 @@ class ShardConsumer:
     async def _work(self, connection: DedicatedConnection) -> None:
         while True:
             want = self._wanted()
-            if not self._verdicts and not want and not self._flushes:
+            if not self._unsent and not want and not self._flushes:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
-            batch = self._verdicts[:SETTLED_MAX]
-            self._verdicts = self._verdicts[SETTLED_MAX:]
-            flushes = 0 if self._verdicts else len(self._flushes)
+            batch = self._unsent[:SETTLED_MAX]
+            self._unsent = self._unsent[SETTLED_MAX:]
+            flushes = 0 if self._unsent else len(self._flushes)
             try:
                 await self._exchange(connection, batch, want)
             except CoordqError as error:
-                self._verdicts[:0] = batch
+                self._unsent[:0] = batch
                 self._fetch_wanted = True
                 await self._pause(error)
                 continue
@@ -250,7 +250,7 @@ class ShardConsumer:
             )
         )
         self._joined = True
-        settled = (received for verdict, received, _, _ in batch if verdict != "s")
+        settled = (received for action, received, _, _ in batch if action != "s")
         self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
         if want:
@@ -291,14 +291,14 @@ def _nonces() -> Iterator[str]:
 
 
 def _settlements(batch: Iterable[tuple[str, ReceivedEntry, int, str]]) -> list[Settlement]:
-    """Group equal verdicts into one settlement each."""
+    """Group equal settlements into one settlement each."""
     alike: dict[tuple[str, int, str], list[ReceivedEntry]] = {}
-    for verdict, received, delay_ms, reason in batch:
-        alike.setdefault((verdict, delay_ms, reason), []).append(received)
+    for action, received, delay_ms, reason in batch:
+        alike.setdefault((action, delay_ms, reason), []).append(received)
     return [
         settlement
-        for (verdict, delay_ms, reason), many in alike.items()
-        for settlement in settle_all(verdict, many, delay_ms=delay_ms, reason=reason)
+        for (action, delay_ms, reason), many in alike.items()
+        for settlement in settle_all(action, many, delay_ms=delay_ms, reason=reason)
     ]
 
 

@@ -54,12 +54,12 @@ class EntryAck:
         return not was_settled
 
 
-def settlements(verdict: str, entries: Sequence[EntryAck], **more: Any) -> Settled:
-    """Builds what each shard is told about entries: one verdict for all."""
+def settlements(action: str, entries: Sequence[EntryAck], **more: Any) -> Settled:
+    """Builds what each shard is told about entries: one action for all."""
     by_shard: dict[int, list[ReceivedEntry]] = {}
     for entry in entries:
         by_shard.setdefault(entry.shard, []).append(entry.given)
-    return {shard: settle_all(verdict, given, **more) for shard, given in by_shard.items()}
+    return {shard: settle_all(action, given, **more) for shard, given in by_shard.items()}
 
 
 @dataclass(slots=True)

@@ -90,10 +90,10 @@ def flapping(worker: TrackedWorker, now_ms: int) -> LeaderEvent:
     return "worker-flapping", worker.member.name, detail
 
 
-def crashed(verdict: FailureClassification) -> LeaderEvent:
+def crashed(finding: FailureClassification) -> LeaderEvent:
     """A worker is declared dead."""
-    detail = f"declared dead: {verdict.evidence}; its tasks are retried when their leases end"
-    return "worker-dead", verdict.members[0], detail
+    detail = f"declared dead: {finding.evidence}; its tasks are retried when their leases end"
+    return "worker-dead", finding.members[0], detail
 
 
 def cut_off(member: Member, now_ms: int) -> LeaderEvent:

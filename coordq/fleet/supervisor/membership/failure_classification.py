@@ -2,7 +2,7 @@
 
 One silent worker is a crash; much of a zone that goes silent at the same time is a partition. From
 outside the two look the same: a dead machine takes its workers with it like a pulled cable. So a
-verdict comes with its evidence, and its consequences are right in both cases: leases end, and a
+finding comes with its evidence, and its consequences are right in both cases: leases end, and a
 worker that returns is a new incarnation. The difference is how long workers stay members: cut off
 ones until they return, crashed ones for a minute.
 """
@@ -40,12 +40,12 @@ class SilentWorker:
     dead: bool
     """Whether it has been silent for long enough to be declared dead."""
     overdue: bool
-    """Whether the verdict cannot wait any longer for other workers of its zone."""
+    """Whether the finding cannot wait any longer for other workers of its zone."""
 
 
 @dataclass(frozen=True, slots=True)
 class FailureClassification:
-    """The verdict on workers that are silent for good."""
+    """The finding on workers that are silent for good."""
 
     kind: Literal["crash", "partition"]
     zone: str
@@ -61,23 +61,23 @@ def classify(
     partitioned_zones: Iterable[str] = (),
     own_zone: str = "",
 ) -> list[FailureClassification]:
-    """Verdicts on the dead workers among `silent`, except in zones where it is too early to tell.
+    """Findings on the dead workers among `silent`, except in zones where it is too early to tell.
 
     population: by zone, how many workers could be reached before, the silent ones included.
     partitioned_zones: those that are cut off already. own_zone: the zone of this supervisor, which
     reaches Redis, so that zone is not cut off.
     """
-    verdicts: list[FailureClassification] = []
+    findings: list[FailureClassification] = []
     cut_off_zones = frozenset(partitioned_zones)
     silent_by_zone = Counter(worker.zone for worker in silent)
     alive_by_zone = {zone: amount - silent_by_zone[zone] for zone, amount in population.items()}
     for zone in dict.fromkeys(worker.zone for worker in silent if worker.dead):
         in_zone = [worker for worker in silent if worker.zone == zone]
         if zone in cut_off_zones:
-            verdicts += [_follower(worker) for worker in in_zone if worker.dead]
+            findings += [_follower(worker) for worker in in_zone if worker.dead]
         else:
-            verdicts += _judge(zone, in_zone, alive_by_zone, own_zone)
-    return verdicts
+            findings += _judge(zone, in_zone, alive_by_zone, own_zone)
+    return findings
 
 
 def _judge(

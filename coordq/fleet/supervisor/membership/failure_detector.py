@@ -1,4 +1,4 @@
-"""Judges the fleet for the leader: heartbeats go in, verdicts come out.
+"""Judges the fleet for the leader: heartbeats go in, findings come out.
 
 It has no clock and does no I/O. Each round gives it a `FleetSnapshot`; it answers with events, and
 with changes of the member list, from which the next leader continues. Times are by the clock of
@@ -199,7 +199,7 @@ class FailureDetector:
         """Handle a heartbeat of a worker that is no member, or counts as dead or cut off."""
         before = self.workers.members.get(name)
         if before is not None and last_seen_ms <= before.last_seen_ms:
-            return  # its verdict is not stored yet
+            return  # its finding is not stored yet
         info = snapshot.worker_infos.get(name)
         if info is None:
             # a worker that died before anybody watched stays listed for a day; ask for it only once
@@ -323,31 +323,31 @@ class FailureDetector:
             and worker.silence_ms(now_ms) >= MISSED_BEATS * worker.history.beat_ms
         ]
         zones = self.state.partitions
-        for verdict in classify(silent, population, partitioned_zones=zones, own_zone=self._zone):
-            self._apply(verdict, now_ms, found)
+        for finding in classify(silent, population, partitioned_zones=zones, own_zone=self._zone):
+            self._apply(finding, now_ms, found)
 
-    def _apply(self, verdict: FailureClassification, now_ms: int, found: DetectorResult) -> None:
-        members = [self.workers.members[name] for name in verdict.members]
-        health = WorkerHealth.DEAD if verdict.kind == "crash" else WorkerHealth.PARTITIONED
+    def _apply(self, finding: FailureClassification, now_ms: int, found: DetectorResult) -> None:
+        members = [self.workers.members[name] for name in finding.members]
+        health = WorkerHealth.DEAD if finding.kind == "crash" else WorkerHealth.PARTITIONED
         for worker in members:
             worker.member = replace(worker.member, last_beat_ms=worker.last_seen_ms)
             self.workers.put(worker, health, now_ms, verb="dead")
-        evidence = verdict.evidence + self._gossip.evidence(verdict.members)
-        verdict = replace(verdict, evidence=evidence)
+        evidence = finding.evidence + self._gossip.evidence(finding.members)
+        finding = replace(finding, evidence=evidence)
         alive = self._is_cut_off(members[0], now_ms)  # `_apply_gossip` reports that
-        if verdict.kind == "crash":
+        if finding.kind == "crash":
             if not alive:
-                found.events.append(event_texts.crashed(verdict))
+                found.events.append(event_texts.crashed(finding))
             return
-        partition = self.state.partitions.get(verdict.zone)
+        partition = self.state.partitions.get(finding.zone)
         if partition is None:
             since_ms = min(worker.last_seen_ms for worker in members)
-            partition = Partition(verdict.zone, since_ms, missing=set(), lost_claims_before={})
-            self.state.partitions[verdict.zone] = partition
+            partition = Partition(finding.zone, since_ms, missing=set(), lost_claims_before={})
+            self.state.partitions[finding.zone] = partition
             found.new_partitions.append(partition)
-            found.events.append(("partition-detected", verdict.zone, verdict.evidence))
+            found.events.append(("partition-detected", finding.zone, finding.evidence))
         elif not alive:
-            found.events.append(("worker-dead", verdict.members[0], verdict.evidence))
+            found.events.append(("worker-dead", finding.members[0], finding.evidence))
         for worker in members:
             partition.add_worker(worker.member)
 
@@ -480,15 +480,15 @@ class FailureDetector:
         return self.workers.changes()
 
     def confirm(self, answers: Mapping[str, str], found: DetectorResult) -> None:
-        """Take the replies to `changes` into account; wrong verdicts are removed from `found`."""
+        """Take the replies to `changes` into account; wrong findings are removed from `found`."""
         alive, unknown = self.workers.confirm(answers)
         for name in alive:
-            self._cancel_verdict(name, found)
+            self._cancel_finding(name, found)
         for name in unknown:
             self._remove_from_partitions(name)
 
-    def _cancel_verdict(self, name: str, found: DetectorResult) -> None:
-        """Take back the verdict on a worker that sent a heartbeat just in time."""
+    def _cancel_finding(self, name: str, found: DetectorResult) -> None:
+        """Take back the finding on a worker that sent a heartbeat just in time."""
         worker = self.workers.members[name]
         self.workers.put(worker, worker.health_while_beating, worker.member.since_ms)
         found.events[:] = [event for event in found.events if event[1] != name]

@@ -103,7 +103,7 @@ class GossipView:
         return seen.member.cut_off or (silence_ms >= DETECTION_MS and self.is_alive(worker))
 
     def evidence(self, workers: Iterable[str]) -> str:
-        """What gossip adds to a verdict, from "; " on; "" if it knows none of the workers."""
+        """What gossip adds to a finding, from "; " on; "" if it knows none of the workers."""
         known = list(filter(self.knows, workers))
         silent = sum(map(self.is_missed, known))
         if not known:

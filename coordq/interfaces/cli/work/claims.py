@@ -101,7 +101,7 @@ def beat_command(
 @option("--no-retry", "With --error: make it a dead letter at once.", is_flag=True)
 @option("--release", "Give the task back without spending an attempt.", is_flag=True)
 @option("--delay", "With --error or --release: time until it can run again.", type=DURATION)
-@option("--cost UNITS", "Budget units that this run has spent.", type=float)
+@option("--cost UNITS", "Units that this run has spent, for quotas.", type=float)
 def finish_command(
     cli: GlobalOptions,
     *,

@@ -1,4 +1,4 @@
-"""`coordq queue limit`: limits of rate, concurrency and budget."""
+"""`coordq queue limit`: limits of rate, concurrency and quota."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Examples:
   coordq queue limit set openai:gpt-4 --rate 20/min --concurrency 4
   coordq queue limit set queue:reports --concurrency 2
   coordq queue limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
-  coordq queue limit set tenant --budget 50000/day        # for each tenant
+  coordq queue limit set tenant --quota 50000/day        # for each tenant
 """
 
 
@@ -48,7 +48,7 @@ limit_command = CLIGroup(
     "What to do with a task above --concurrency. Default: queue.",
     choices=("queue", "cancel-oldest", "cancel-newest", "skip"),
 )
-@option("--budget N/TIME", "Units to spend in a period: 50000/day.")
+@option("--quota N/TIME", "Units to spend in a period: 50000/day.")
 def limit_set(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Add a limit, or replace all its settings.
 
@@ -106,11 +106,11 @@ def _fields(view: LimitView) -> Fields:
         ("waiting", format_number(view.waiting)),
         ("next start", _next_start(view)),
     ]
-    if view.limit is not None and view.limit.budget is not None:
+    if view.limit is not None and view.limit.quota is not None:
         fields.append(
             (
                 "spent",
-                f"{format_decimal(view.spent)} of {format_decimal(view.limit.budget[0])} units",
+                f"{format_decimal(view.spent)} of {format_decimal(view.limit.quota[0])} units",
             )
         )
     return fields

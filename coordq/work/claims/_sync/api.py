@@ -126,7 +126,7 @@ class ClaimedTask(APIBase):
         """Ends the task with a result: JSON of up to 1 MiB, or 64 MiB with a blob store.
 
         Args:
-            cost: What the run has spent, in units of budgets. By default the cost that the task
+            cost: What the run has spent, in units of quotas. By default the cost that the task
                 declared.
 
         Raises:

@@ -47,7 +47,7 @@ class TaskOutcome:
     """For retry, snooze and rate-limited the delay; for suspend the timeout, 0 for none, or how
     long a wait for a time takes."""
     units: float | None = None
-    """What the run cost, in units of budgets; None: the cost that the task declared."""
+    """What the run cost, in units of quotas; None: the cost that the task declared."""
     verdicts: str = ""
     """For succeeded: which conditions hold for the result, if the worker has evaluated them."""
 

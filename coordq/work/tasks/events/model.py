@@ -36,7 +36,7 @@ EVENTS = {
     "resumed": "The wait of a suspended task ended.",
     "approved": "Somebody approved a task's request.",
     "rejected": "Somebody rejected a task's request.",
-    "waiting-for-limit": "A rate limit, concurrency limit or budget holds a task back.",
+    "waiting-for-limit": "A rate limit, concurrency limit or quota holds a task back.",
     "limit-slots-released": "The slots that a task held in concurrency limits were freed.",
     "flow-started": "A flow was submitted.",
     "flow-tasks-added": "Tasks were added to a running flow.",

@@ -78,8 +78,8 @@ class AsyncTaskSearch:
         return list(found.values())
 
     def _goes_on(self, max_scanned: int | None) -> bool:
-        in_budget = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
-        return in_budget and bool(self.positions)
+        may_scan_more = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
+        return may_scan_more and bool(self.positions)
 
     async def next_rows(self, limit: int | None = None) -> list[ScanRow]:
         """Reads each source once, and moves on by up to `limit` rows.

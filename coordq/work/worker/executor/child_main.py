@@ -540,7 +540,7 @@ class ChildMain:
             return
         self._runner.withholds_outcomes = True
         if self._messages:
-            self._messages.withhold_verdicts()
+            self._messages.withhold_settlements()
         stuck = threads.stuck_keys()
         threads.stop_waiting()
         await _wait_until(lambda: stuck.isdisjoint(self._running_keys()), END_HOOKS_S)

@@ -92,7 +92,7 @@ def test_dead_workers_are_deleted_from_redis(shard: ShardClient) -> None:
 
 
 def test_a_heartbeat_in_the_last_moment_prevents_a_death(shard: ShardClient) -> None:
-    """Between the look and the verdict lies a round trip."""
+    """Between the look and the finding lies a round trip."""
     member = beat(shard, "w1", ago_ms=9000)
     shard.run(update_members(1, [MemberChange("add", member)]))
     beat(shard, "w1")
@@ -202,7 +202,7 @@ def test_settings_of_the_operator_are_read_with_the_heartbeats(shard: ShardClien
     assert shard.run(read_heartbeats(1)).policy.expected_size == 0
 
 
-def test_verdicts_and_heartbeats_that_race_agree(
+def test_findings_and_heartbeats_that_race_agree(
     shard: ShardClient, redis_url: str, namespace: str
 ) -> None:
     """Either the worker is dead and its next heartbeat tells it, or it is alive."""

@@ -45,7 +45,7 @@ def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
         ("queue:default", {"concurrency": 3}),
         ("task:job", {"rate": "3/day", "window": "sliding"}),
         ("tenant", {"rate": "1/day", "burst": 3}),
-        ("api", {"budget": "3/366d"}),
+        ("api", {"quota": "3/366d"}),
     ],
 )
 def test_as_many_start_as_the_limit_says(
@@ -157,7 +157,7 @@ def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: Lossy
         drop_next_reply(shards[0], proxy, call)
         return run_sync(proxy.url, shards.client.engine.namespace, call)
 
-    shards.client.limits.set("task:job", concurrency=1, budget="100/366d")
+    shards.client.limits.set("task:job", concurrency=1, quota="100/366d")
     shards[1].enqueue(cost=2)
     verdicts = twice(grant_permits(shards[1].claim().permit_requests))
     (claim,) = twice(claim_permitted(1, claim_request(), verdicts)).claims

@@ -41,7 +41,7 @@ def test_costs_of_a_run_are_added_up() -> None:
 
 
 def test_run_without_costs_uses_the_declared_cost() -> None:
-    """Budgets count also what nobody measured."""
+    """Quotas count also what nobody measured."""
 
     async def quiet(ctx: Context) -> None:
         ctx.log("no cost")
@@ -61,7 +61,7 @@ def test_failed_run_reports_its_cost(error: Exception) -> None:
 
 
 def test_invalid_cost_fails_the_run() -> None:
-    """A budget must not be changed by nonsense."""
+    """A quota must not be changed by nonsense."""
 
     async def costly(ctx: Context) -> None:
         ctx.spend(float("nan"))
@@ -74,7 +74,7 @@ def test_invalid_cost_fails_the_run() -> None:
 
 @pytest.mark.integration
 def test_isolated_process_reports_its_cost(tmp_path: Path) -> None:
-    """Budgets hold for isolated handlers, too."""
+    """Quotas hold for isolated handlers, too."""
     file = tmp_path / "apart.py"
     file.write_text(textwrap.dedent(APART))
     (agent,) = load([str(file)])
