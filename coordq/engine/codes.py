@@ -9,6 +9,29 @@ They are plain strings and not enums, which would slow down both the import and 
 
 from typing import Final
 
+# -- Numbers that many scripts use, which would cost time as local variables ----------------------
+
+
+class WORK:
+    """Measures for the work of a call, whose unit is one command. See `lib/work`."""
+
+    PER_CALL: Final = 500
+    """The work that one call may do."""
+    PER_TRANSITION: Final = 10
+    """The work of changing the state of one task, or of firing one edge."""
+    BYTES_PER_UNIT: Final = 512
+    """Copying so many bytes counts as one command."""
+
+
+class LENGTH:
+    """The lengths of parts of the stored format."""
+
+    ID: Final = 22
+    """The id of a task or a flow."""
+    TIME: Final = 9
+    """A time in base32hex, such as the one that begins an id."""
+
+
 # -- Tasks ---------------------------------------------------------------------------------------
 
 

@@ -140,6 +140,8 @@ def _resolve_codes(name: str, body: str) -> str:
             raise _script_error(
                 f"lua/{name}.lua uses {match[0]}, which coordq/engine/codes.py does not define."
             )
+        if isinstance(code, int):
+            return str(code)
         return f"{_CODE_QUOTE}{code}{_CODE_QUOTE}"
 
     replaced = _CODE_NAME.sub(replace, body)

@@ -20,14 +20,15 @@ local left, added = 0, 0
 
 -- Looks at one pair of a live worker, and at all of a dead one. Returns where the next call goes on, or "".
 local function check_workers(from)
-  while budget > 0 do
+  while work_left > 0 do
     local pair =
       redis.call('ZRANGEBYLEX', KEYS[1] .. 'worker-agents', from, '+', 'LIMIT', '0', '1')[1]
     if not pair then return '' end
     local worker, name = string.match(pair, '^([^ ]*) ?(.*)$')
     local alive = is_alive(worker)
     if not alive and remove_host(worker, name) then left = left + 1 end
-    from, budget = '(' .. (alive and worker .. '!' or pair), budget - 2
+    from = '(' .. (alive and worker .. '!' or pair)
+    spend_work(2)
   end
   return from
 end
@@ -37,13 +38,14 @@ local function check_external(name)
     return
   end
   note_offline(name, 'its heartbeats stopped')
-  left, budget = left + 1, budget - 10
+  left = left + 1
+  spend_work(10)
 end
 
 local function named_stand_ins(name)
   local agent = load_agent(name)
   if not agent then return {} end
-  budget = budget - 10 - #agent.profile / COMMAND_BYTES
+  spend_work(10 + #agent.profile / WORK.BYTES_PER_UNIT)
   for _, text in ipairs({ agent.override, agent.profile }) do
     if string.find(text, '"stand_ins"', 1, true) then
       local _, facts = pcall(cjson.decode, text)

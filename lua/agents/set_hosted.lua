@@ -24,9 +24,9 @@ end
 if not from and not has_room_for(names) then return { '', { -1 } } end
 local changed = 0
 for i = from or 2, #ARGV, 2 do
-  if budget <= 0 then return { tostring(i), { changed } } end
+  if work_left <= 0 then return { tostring(i), { changed } } end
   local name = ARGV[i]
-  budget = budget - 15 - #ARGV[i + 1] / COMMAND_BYTES
+  spend_work(15 + #ARGV[i + 1] / WORK.BYTES_PER_UNIT)
   local known, was_online = redis.call('HEXISTS', KEYS[1] .. 'agents', name), is_online(name)
   local _, is_changed = set_profile(name, load_agent(name), ARGV[i + 1], 'w', 'worker ' .. worker)
   if is_changed then changed = changed + 1 end
@@ -38,7 +38,7 @@ for i = from or 2, #ARGV, 2 do
   end
 end
 for _, name in ipairs(paired_with(KEYS[1] .. 'worker-agents', worker)) do
-  if budget <= 0 then return { tostring(#ARGV + 1), { changed } } end
+  if work_left <= 0 then return { tostring(#ARGV + 1), { changed } } end
   if not mine[name] then remove_host(worker, name) end
 end
 return { '', { changed } }

@@ -23,7 +23,7 @@ ARGV[6...]         settled messages, for one group and stream each:
          amount    how many ids of entries follow, 1 to 500
 last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
 
-Returns  {cursor} if settling, or looking at many groups, has used up the budget, else {"", batches, next_due_ms, more, missing}
+Returns  {cursor} if settling, or looking at many groups, has used up the work left, else {"", batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
                       then "<header>\n<body>" if the width is 2, else header, "<expires_ms or nothing> <channel, if it
                       was requeued>", body. A stream that begins with e holds events, with the text of lib/event as body;
@@ -77,7 +77,7 @@ local function add_batch(group, stream, attempt, entries, note)
     batches[at + 1], batches[at + 2] = entries[i][1], text
     at, bytes = at + width, bytes + #text
   end
-  budget = budget - 8 - 1.5 * #entries - bytes / COMMAND_BYTES
+  spend_work(8 + 1.5 * #entries + bytes / WORK.BYTES_PER_UNIT)
 end
 
 -- Repeats the reply to this nonce, as far as the consumer still holds the messages. Returns whether there was one.
@@ -163,16 +163,16 @@ local function drop_expired(group, stream, entries)
   return remaining or entries
 end
 
--- Returns the next turn of a session for a group, and skips those that are for others; nil if the budget ends first.
+-- Returns the next turn of a session for a group, and skips those that are for others; nil if the work of the call ends first.
 local function next_turn(group, key)
-  while budget > 0 do
+  while work_left > 0 do
     local read =
       redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', key, '>')
     local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
     redis.call('XACK', key, group, entry[1])
-    budget = budget - 5 - size_of(entry[2]) / COMMAND_BYTES
+    spend_work(5 + size_of(entry[2]) / WORK.BYTES_PER_UNIT)
   end
 end
 
@@ -180,7 +180,7 @@ end
 local function read_stream(group, settings, stream, amount)
   local key, unread_key = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:unread-index:' .. group
   local in_session = is_session(stream)
-  budget = budget - 6
+  spend_work(6)
   if settings.ordered or in_session then
     amount = 1
     local pending = redis.pcall('XPENDING', key, group)
@@ -223,7 +223,7 @@ end
 -- Delivers new messages of all lanes up to `lane_end`; streams take turns.
 local function read_unread(group, settings, lane_end)
   local PAGE, TURN = '8', 32
-  while left > 0 and budget > 0 do
+  while left > 0 and work_left > 0 do
     local streams = redis.call(
       'ZRANGEBYSCORE',
       KEYS[1] .. 'bus:unread-index:' .. group,
@@ -235,7 +235,7 @@ local function read_unread(group, settings, lane_end)
     )
     if #streams == 0 then return end
     for _, stream in ipairs(streams) do
-      if left <= 0 or budget <= 0 then return end
+      if left <= 0 or work_left <= 0 then return end
       read_stream(group, settings, stream, #streams > 1 and math.min(left, TURN) or left)
     end
   end
@@ -281,20 +281,22 @@ local function settle_all()
   while at <= #ARGV do
     local verdict, group, stream, how, numbers = unpack(ARGV, at, at + 4)
     local amount = tonumber(ARGV[at + 5])
-    budget = budget - 15
+    spend_work(15)
     if verdict == 'a' then
       acknowledge(group, stream, { unpack(ARGV, at + 6, at + 5 + amount) }, numbers, how)
-      done, budget = amount, budget - 0.7 * amount
+      done = amount
+      spend_work(0.7 * amount)
     end
     local attempts = done < amount and parse_numbers(numbers)
-    while done < amount and budget > 0 do
-      done, budget = done + 1, budget - 8
+    while done < amount and work_left > 0 do
+      done = done + 1
+      spend_work(8)
       get_redelivery().settle(verdict, group, stream, how, ARGV[at + 5 + done], attempts[done] or 0)
     end
     if done == amount then
       at, done = at + 6 + amount, 0
     end
-    if budget <= 0 then return at .. ' ' .. done end
+    if work_left <= 0 then return at .. ' ' .. done end
   end
   return ''
 end
@@ -315,7 +317,7 @@ local function receive_from(group, deliver, ...)
   left = most
   deliver(group.name, group.settings, ...)
   local taken = most - left
-  left, group.left, group.stale = budget > 0 and before - taken or 0, group.left - taken, true
+  left, group.left, group.stale = work_left > 0 and before - taken or 0, group.left - taken, true
 end
 
 -- Returns the listeners of a group that have room and deferred messages; nil without any.
@@ -369,7 +371,7 @@ end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
 local function plan_next(groups, due)
-  local more = budget > 0 and 0 or 1
+  local more = work_left > 0 and 0 or 1
   for _, group in ipairs(groups) do
     if group.stale ~= false then refresh(group) end
     if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end
@@ -449,7 +451,7 @@ if not repeated then
       or #announcements > 1
       or has_many
       or others.more
-    budget = math.max(budget, 100) -- its own messages do not wait for that
+    set_work_left(math.max(work_left, 100)) -- its own messages do not wait for that
   end
   receive_all(groups)
   if interrupt == '1' then add_expiring_marker('|' .. consumer) end

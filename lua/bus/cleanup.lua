@@ -54,7 +54,7 @@ local function has_consumer(group)
     else
       redis.call('HDEL', key, consumer)
     end
-    budget = budget - 1
+    spend_work(1)
   end
   return has_live
 end
@@ -62,7 +62,7 @@ end
 local function check_group(group)
   local settings = get_group_settings(group)
   if not settings then return end
-  budget = budget - 6
+  spend_work(6)
   local figures_key = KEYS[1] .. 'bus:g:' .. group
   local seen_ms = tonumber(redis.call('HGET', figures_key, 'seen') or nil)
   local has_messages = redis.call(
@@ -88,11 +88,11 @@ local function remove_dead_consumers(group, stream)
       facts[fields[i]] = fields[i + 1]
     end
     local name = facts.name
-    budget = budget - 2
+    spend_work(2)
     if name and name ~= '-' and not is_alive(name) then
       if tonumber(facts.pending) > 0 then
         for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', 100, name)) do
-          budget = budget - 1
+          spend_work(1)
           redis.call(
             'ZADD',
             KEYS[1] .. 'bus:in-flight:' .. group,
@@ -134,18 +134,18 @@ local function clean_up_channel(name, progress)
   local used_ms = redis.call('ZSCORE', KEYS[1] .. 'bus:channels', name)
   if not used_ms then return end
   local LEAST, size = 50, redis.call('HLEN', KEYS[1] .. 'bus:channel-groups:' .. name)
-  if budget < size and not is_first then return true end
+  if work_left < size and not is_first then return true end
   local channel, staying = load_channel(name), 0
   local groups = update_channel_groups(channel, version)
   if not groups then return true end
-  budget = math.max(is_first and LEAST or 0, budget - size / 6) -- each call gets further, however many groups it had to read
+  set_work_left(math.max(is_first and LEAST or 0, work_left - size / 6)) -- each call gets further, however many groups it had to read
   is_first = false
   for group, status in pairs(groups) do
     if status == '+' then staying = staying + 1 end
     if status == '-' then
       if not detach_group(channel, group, work) then return true end
     elseif staying > (progress.checked or 0) then
-      if budget <= 0 then return true end
+      if work_left <= 0 then return true end
       for lane in string.gmatch(channel.lanes, '.') do
         remove_dead_consumers(group, lane .. name)
         if redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name) > 0 then
@@ -154,10 +154,11 @@ local function clean_up_channel(name, progress)
           redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. name)
         end
       end
-      progress.checked, budget = staying, budget - 1 - 4 * #channel.lanes
+      progress.checked = staying
+      spend_work(1 + 4 * #channel.lanes)
     end
   end
-  budget = budget - 10
+  spend_work(10)
   local session = string.sub(name, 1, 1) == '~'
   local empty = count_entries(channel) == 0
   if empty and channel.b > 0 then
@@ -180,15 +181,15 @@ local function mark_walked(removed_groups)
       unpack(removed_groups, i, math.min(i + 1999, #removed_groups))
     )
   end
-  budget = budget - #removed_groups / 2
+  spend_work(#removed_groups / 2)
 end
 
 local function finish_removals(removed_groups)
   for i = 1, #removed_groups, 2 do
     local group, why = removed_groups[i], string.match(removed_groups[i + 1], '^(%S+) walked$')
     if why then
-      if budget <= 0 then return 'e' end
-      budget = budget - 10
+      if work_left <= 0 then return 'e' end
+      spend_work(10)
       local count = redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'dropped') or '0'
       add_leader_event(
         ARG.epoch ~= '' and ARG.epoch or '0',

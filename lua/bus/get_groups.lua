@@ -22,7 +22,7 @@ local function describe(group)
     consumers[#consumers + 1] = redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
       or '0'
   end
-  budget = budget - 8 - #consumers / 2
+  spend_work(8 + #consumers / 2)
   found[#found + 1] = {
     group,
     settings,

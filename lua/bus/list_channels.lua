@@ -30,7 +30,7 @@ local function describe(name, used)
     counts[lane] = redis.call('XLEN', KEYS[1] .. 'bus:s:' .. lane .. name)
   end
   local groups = redis.call('HGETALL', KEYS[1] .. 'bus:channel-groups:' .. name)
-  budget = budget - 15 - #groups / 4
+  spend_work(15 + #groups / 4)
   return {
     name,
     used,
@@ -54,7 +54,7 @@ if names == '' then
   names = table.concat(redis.call('ZREVRANGE', key, ARG.offset, ARG.offset + ARG.limit - 1), ' ')
 end
 for at, name in string.gmatch(names, '()([^ ]+)') do
-  if budget <= 0 then return { string.sub(names, at), found } end
+  if work_left <= 0 then return { string.sub(names, at), found } end
   local used = redis.call('ZSCORE', key, name)
     or redis.call('HEXISTS', KEYS[1] .. 'bus:capacities', name) == 1 and '0'
   if used then found[#found + 1] = describe(name, used) end

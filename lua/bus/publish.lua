@@ -58,7 +58,7 @@ if previous then
   return { string.match(previous, '\n(.*)') or '', { string.match(previous, '^[^\n]*') } }
 end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local mode, full, paused, only_prepared, WHOLE_BUDGET = ARG.mode, {}, false, false, budget
+local mode, full, paused, only_prepared, WORK_AT_START = ARG.mode, {}, false, false, work_left
 local used_channels, moment = {}, now_text -- channels, and when
 for stream in string.gmatch(were_full, '[^ ]+') do
   full[stream] = true
@@ -168,7 +168,7 @@ local function publish_batch(name, lane, at, amount)
   if #added == amount or paused then return channel.active_groups, #added end
   --- @include bus/lib/drop_inactive_groups
   if not drop_inactive_groups(channel) then return channel.active_groups, #added end
-  channel.group_states, full[stream], paused = nil, nil, budget <= 0
+  channel.group_states, full[stream], paused = nil, nil, work_left <= 0
   if paused then return channel.active_groups, #added end
   local receivers, taken = publish_batch(name, lane, at + 3 * #added, amount - #added)
   return receivers, #added + taken
@@ -178,13 +178,17 @@ end
 -- adding the groups to a new channel, creating its stream and publishing may take a call each. After such a call
 -- the next one goes on even if it has to match the groups again, as subscriptions may change all the time.
 local function prepare(name, lane, amount)
-  local channel, is_first = load_channel(name), budget == WHOLE_BUDGET
+  local channel, is_first = load_channel(name), work_left == WORK_AT_START
   if load_groups(channel) then
     if channel.active_groups == 0 then return 8 end
-    local cost, before = 25 + 1.5 * amount + 2 * channel.group_count, budget
-    if budget == WHOLE_BUDGET or budget >= cost or is_first and prepared == '+' and budget > 0 then
+    local cost, before = 25 + 1.5 * amount + 2 * channel.group_count, work_left
+    if
+      work_left == WORK_AT_START
+      or work_left >= cost
+      or is_first and prepared == '+' and work_left > 0
+    then
       create_lane(channel, lane, channel.group_states)
-      if budget == before or budget >= cost then return cost end
+      if work_left == before or work_left >= cost then return cost end
     end
     only_prepared = is_first
   end
@@ -192,12 +196,13 @@ local function prepare(name, lane, amount)
 end
 
 local reply = {}
-while at <= #ARGV and budget > 0 and announcement == '' do
+while at <= #ARGV and work_left > 0 and announcement == '' do
   local amount = tonumber(ARGV[at + 2])
   local cost = prepare(ARGV[at], ARGV[at + 1], amount - done)
   if not cost then break end
   local receivers, taken = publish_batch(ARGV[at], ARGV[at + 1], at + 3 + 3 * done, amount - done)
-  done, budget = done + taken, budget - cost
+  done = done + taken
+  spend_work(cost)
   if paused then break end
   reply[#reply + 1] = string.format('%d %d', receivers, done)
   at, done = at + 3 + 3 * amount, 0

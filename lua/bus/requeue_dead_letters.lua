@@ -31,7 +31,7 @@ local function requeue(id)
   for i = 1, #entry[2], 2 do
     letter[entry[2][i]] = entry[2][i + 1]
   end
-  budget = budget - 20 - 2 * size_of(entry[2]) / COMMAND_BYTES
+  spend_work(20 + 2 * size_of(entry[2]) / WORK.BYTES_PER_UNIT)
   local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
@@ -64,15 +64,16 @@ local function requeue(id)
   channel.published, channel.filled = channel.published + 1, true
   local size = #letter.h + #letter.b + ENTRY_BYTES
   channel.b, channel.largest = channel.b + size, math.max(channel.largest, size)
-  budget = budget - 3 * #groups
+  spend_work(3 * #groups)
   redis.call('ZADD', KEYS[1] .. 'bus:channels', string.format('%.0f', now), name)
   redis.call('XDEL', KEYS[1] .. 'bus:dead', id)
   requeued = requeued + 1
 end
 
-while at <= #ARGV and budget > 0 do
+while at <= #ARGV and work_left > 0 do
   if requeue(ARGV[at]) then break end
-  at, budget = at + 1, budget - 1
+  at = at + 1
+  spend_work(1)
 end
 write_channels()
 next_at = at <= #ARGV and tostring(at) or ''

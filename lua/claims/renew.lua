@@ -41,12 +41,9 @@ if task.state == STATE.RUNNING then
   local deadline, timeout_ms =
     redis.call('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. id),
     option(task, OPTION.RUN_TIMEOUT)
-  if string.find(task.flags, FLAG.CANCEL_REQUESTED, 1, true) then
+  if has_flag(task, FLAG.CANCEL_REQUESTED) then
     verdict = 'cancelled'
-  elseif
-    string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true)
-    or deadline and tonumber(deadline) <= now
-  then
+  elseif has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) or deadline and tonumber(deadline) <= now then
     verdict = 'deadline'
   elseif timeout_ms and ran_ms >= tonumber(timeout_ms) then
     verdict = 'timeout'

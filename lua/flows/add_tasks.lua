@@ -187,7 +187,7 @@ end
 -- An existing task waits for so many edges more.
 local function count_more(id, amount)
   local child, key = known[id], KEYS[1] .. 'pending-parents:' .. id
-  if not string.find(child.flags, FLAG.HAS_PENDING_PARENTS, 1, true) then
+  if not has_flag(child, FLAG.HAS_PENDING_PARENTS) then
     redis.call('HSET', key, 'of', 1, 'left', 1) -- for its first edge, which was not counted
     add_flag(child, FLAG.HAS_PENDING_PARENTS)
     redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
@@ -222,7 +222,7 @@ end
 -- Appends a LIST to another one, or prepends that one if it is shorter. Returns the length that `to` had.
 local function move_list(from, to)
   local amount, before = redis.call('LLEN', from), redis.call('LLEN', to)
-  work_left = work_left - math.min(amount, before) / 100
+  spend_work(WORK.PER_TRANSITION * math.min(amount, before) / 100)
   if amount > before then
     for left = before, 1, -2000 do
       redis.call('LPUSH', from, unpack(redis.call('RPOP', to, math.min(left, 2000))))
@@ -257,25 +257,23 @@ local function add_edges(parent, texts, at_once)
     end
   end
   if not task then return end
-  if not string.find(task.flags, FLAG.HAS_CHILDREN, 1, true) and (not over or is_step) then
+  if not has_flag(task, FLAG.HAS_CHILDREN) and (not over or is_step) then
     add_flag(task, FLAG.HAS_CHILDREN)
     redis.call('SET', KEYS[1] .. 't:' .. parent, format_record(task), 'KEEPTTL')
   end
-  if not over and not (is_step and string.find(task.flags, FLAG.END_PROPAGATED, 1, true)) then
-    return
-  end
+  if not over and not (is_step and has_flag(task, FLAG.END_PROPAGATED)) then return end
   local last = get_flows().last_of(task)
   local is_open = not string.find(ENDED, last.state, 1, true)
   if
     string.find(task.flags .. last.flags, 'y', 1, true)
-    or is_open and not string.find(last.flags, FLAG.END_PROPAGATED, 1, true)
+    or is_open and not has_flag(last, FLAG.END_PROPAGATED)
   then
     return
   end
   if is_step then
     local own, of_last = unpack(redis.call('HMGET', KEYS[1] .. 'edge-progress', parent, last.id))
     if own or of_last and not string.find(of_last, '^%d+ l') then return end -- their list is still being fired
-    if is_open or texts.key or #at_once + #texts > work_left then
+    if is_open or texts.key or #at_once + #texts > work_left / WORK.PER_TRANSITION then
       return table.insert(at_once.paged, { task, before })
     end
   end

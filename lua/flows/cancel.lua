@@ -32,7 +32,7 @@ end
 if not facts[2] then
   redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
 end
-work_left = work_left / 2 -- for their edges; the page itself takes the other half
+set_work_left(work_left / 2) -- for their edges; the page itself takes the other half
 local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS)
 flush_changes()
 if more then return { 'more', offset + limit } end

@@ -1,9 +1,9 @@
 --[[
-lib/pages: reads large keys over several calls, each as far as lib/work_budget allows.
+lib/pages: reads large keys over several calls, each as far as lib/work allows.
 
 A cursor is "" at the start and at the end. Use scan_members for a SET, HASH or ZSET, and read_entries for a STREAM.
 ]]
---- @include lib/work_budget
+--- @include lib/work
 -- Returns the state for scan_members. Its cursor is that state as JSON.
 local function read_cursor(cursor)
   return cursor and cursor ~= '' and cjson.decode(cursor) or {}
@@ -17,9 +17,10 @@ local function scan_members(command, key, state, each)
   local STEP_COST, pending = 2.5, state.pending or {}
   state.pending = pending
   while #pending > 0 or state.cursor ~= '0' do
-    if budget <= 0 then return true end
+    if work_left <= 0 then return true end
     if #pending > 0 then
-      state.inner, budget = state.inner or {}, budget - STEP_COST
+      state.inner = state.inner or {}
+      spend_work(STEP_COST)
       if each(pending[#pending], state.inner) then return true end
       pending[#pending], state.inner = nil, nil
     else
@@ -27,7 +28,8 @@ local function scan_members(command, key, state, each)
       for i = 1, #page[2], command == 'SSCAN' and 1 or 2 do
         pending[#pending + 1] = page[2][i]
       end
-      state.cursor, budget = page[1], budget - STEP_COST * (1 + #pending / 8)
+      state.cursor = page[1]
+      spend_work(STEP_COST * (1 + #pending / 8))
     end
   end
 end
@@ -39,11 +41,11 @@ local function read_entries(command, key, cursor, from, limit)
     limit, from = string.match(cursor, '^(%d+) (.+)$')
   end
   for left = tonumber(limit), 1, -1 do
-    if budget <= 0 then return left .. ' ' .. from, entries end
+    if work_left <= 0 then return left .. ' ' .. from, entries end
     local entry = redis.call(command, key, from, to, 'COUNT', '1')[1] -- singly, as their sizes are not known
     if not entry then break end
     for _, text in ipairs(entry[2]) do
-      budget = budget - 0.3 - #text / COMMAND_BYTES
+      spend_work(0.3 + #text / WORK.BYTES_PER_UNIT)
     end
     entries[#entries + 1], from = entry, '(' .. entry[1]
   end

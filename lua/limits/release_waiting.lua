@@ -14,10 +14,9 @@ local name, state = ARG.name, read_cursor(ARG.cursor)
 -- first, as Redis allows it at maxmemory: a full Redis must be able to drain
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, function(slot)
-  if work_left <= 0 then return true end
   if slot == name or string.sub(slot, 1, #name + 1) == name .. ':' then
     get_limits().wake(slot)
-    work_left = work_left - 3 -- besides its tasks, a slot takes about 15 commands
+    spend_work(WORK.PER_TRANSITION * 3) -- besides its tasks, a slot takes about 15 commands
   end
 end)
 write_counters()

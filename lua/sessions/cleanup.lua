@@ -18,9 +18,9 @@ local due_key, closed, deleted = KEYS[1] .. 'bus:sessions:due', 0, 0
 
 local function delete_session(id)
   for _, group in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:channel-groups:~' .. id)) do
-    if budget <= 0 then return end -- it stays due
+    if work_left <= 0 then return end -- it stays due
     remove_from_session(id, string.sub(group, 2))
-    budget = budget - 6
+    spend_work(6)
   end
   redis.call(
     'UNLINK',
@@ -38,7 +38,7 @@ end
 local due =
   redis.call('ZRANGEBYSCORE', due_key, '-inf', string.format('%.0f', now), 'LIMIT', 0, ARG.limit)
 for _, id in ipairs(due) do
-  if budget <= 0 then break end
+  if work_left <= 0 then break end
   local session = load_session(id)
   if not session or session.state ~= 'open' then
     delete_session(id)
@@ -47,9 +47,9 @@ for _, id in ipairs(due) do
       session,
       session['until'] > 0 and now >= session['until'] and 'deadline' or 'idle'
     )
-    closed, budget =
-      closed + 1, budget - 5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id)
+    closed = closed + 1
+    spend_work(5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id))
   end
-  budget = budget - 15
+  spend_work(15)
 end
-return { closed, deleted, (budget <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }
+return { closed, deleted, (work_left <= 0 or #due == tonumber(ARG.limit)) and 1 or 0 }

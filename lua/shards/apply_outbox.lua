@@ -29,7 +29,7 @@ local function load_current(id)
   for _ = 1, 100 do
     local other = task and task.state == STATE.FAILED and option(task, OPTION.FALLBACK)
     other = other and load_record(other)
-    if not other or not string.find(other.flags, FLAG.RUNS_AS_FALLBACK, 1, true) then break end
+    if not other or not has_flag(other, FLAG.RUNS_AS_FALLBACK) then break end
     task = other
   end
   return task

@@ -31,7 +31,7 @@ local function apply(id, ticket, what, detail)
     return task
   end
   -- after a crash a task keeps its slots, by the permit that an earlier call has used
-  local is_in_use = not task and get_limits().has_flag(load_record(id) or { flags = '-' }, 'h')
+  local is_in_use = not task and has_flag(load_record(id) or { flags = '-' }, 'h')
   if (what == 'ok' or detail == '-') and not is_in_use then
     send_to_shard(0, 'release', id, string.format('%.0f', ticket + 1))
   end

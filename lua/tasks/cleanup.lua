@@ -76,5 +76,6 @@ end
 local dead, events =
   delete_old_dead_letters(tonumber(ARG.dead_ms)), delete_old_events(tonumber(ARG.events_ms))
 local ended, ended_at = remove_expired_from_ended(tonumber(ARG.ended_at))
+set_work_left(WORK.PER_CALL) -- or deleting dead letters could keep the scan from advancing
 local lists, queues_at = remove_empty_lists(ARG.queues_at)
 return { dead, events, ended, lists, ended_at, queues_at }

@@ -15,9 +15,7 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local deleted, kept = 0, {}
 for _, id in ipairs(ARGV) do
   local task = load_record(id)
-  local ended = task
-    and string.find('sfc', task.state, 1, true)
-    and not string.find(task.flags, FLAG.PURGED, 1, true)
+  local ended = task and string.find('sfc', task.state, 1, true) and not has_flag(task, FLAG.PURGED)
   if ended or redis.call('ZSCORE', KEYS[1] .. 'dead', id) then
     local holder = get_retention().delete(id, { keep_listed = true })
     if holder then

@@ -115,8 +115,7 @@ local function finish()
     change_counter(task.queue, 'running', -1)
     if
       kind ~= 's' and (#kind > 1 or kind == 'k')
-      or task.flags ~= FLAG.NONE
-        and string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']')
+      or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS)
     then
       local is_rate_limited = string.sub(kind, 1, 1) == 'k'
       kind = get_limits().end_claim(task, kind, delay_ms, body)
@@ -127,7 +126,7 @@ local function finish()
     elseif kind == 'f' then
       end_task(task, STATE.FAILED, body, string.match(body, '"reason":"([^"]*)"'))
     elseif kind == 'c' then
-      local timed_out = string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true)
+      local timed_out = has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED)
       end_task(
         task,
         timed_out and 'f' or 'c',

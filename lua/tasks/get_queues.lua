@@ -1,5 +1,5 @@
 --[[
-tasks/get_queues: returns the settings and counters of queues, as many as its budget of work allows.
+tasks/get_queues: returns the settings and counters of queues, as many as lib/work allows.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -14,10 +14,11 @@ Only the LISTS_MAX ready lists of a queue that come first, and the one that come
 task names or tenants than that, the age can be too low.
 ]]
 --- @include lib/clock
-local LISTS_MAX, ENTRIES_MAX, budget = 50, 4, 100
+--- @include lib/work
+local LISTS_MAX, ENTRIES_MAX = 50, 4
 
 local function call(...)
-  budget = budget - 1
+  spend_work(5)
   return redis.call(...)
 end
 
@@ -47,7 +48,7 @@ local function ready_since(key)
   for _, entry in ipairs(call('LRANGE', key, 0, ENTRIES_MAX - 1)) do
     moment = tonumber(#entry > 22 and string.sub(entry, 23, 31) or string.sub(entry, 1, 9), 32)
       or now
-    budget = budget - 1
+    spend_work(5)
     local status = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. string.sub(entry, 1, 22), 0, 63)
     if type(status) == 'string' and string.sub(status, 1, 1) == 'q' then
       local since = tonumber(string.match(status, '^q%d+ %d+ %d+ %d+ ([1-9]%d*) ') or moment)
@@ -78,12 +79,12 @@ local reply = {}
 for _, queue in ipairs(ARGV) do
   local fields = redis.pcall('HGETALL', KEYS[1] .. 'queue:' .. queue)
   if fields.err then fields = { 'ready', 'a key of another type' } end -- which the client cannot read
-  budget = budget - 2
+  spend_work(10)
   local is_known = #fields > 0 or call('SISMEMBER', KEYS[1] .. 'queues', queue) == 1
   reply[#reply + 1] = is_known and fields
   local age, oldest_id = oldest_ready(queue, fields)
   reply[#reply + 1] = age
   reply[#reply + 1] = oldest_id
-  if budget <= 0 then break end
+  if work_left <= 0 then break end
 end
 return reply

@@ -77,10 +77,7 @@ local function retention_status()
   if
     not (
       string.find('sfc', task.state, 1, true)
-      and string.find(
-        task.flags,
-        '[' .. FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS .. ']'
-      )
+      and has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.PURGED .. FLAG.RELEASED_NEEDS)
     )
   then
     return false
@@ -94,7 +91,7 @@ local function retention_status()
 end
 
 local function put_backs()
-  if not string.find(task.flags, FLAG.WAS_PUT_BACK, 1, true) then return false end
+  if not has_flag(task, FLAG.WAS_PUT_BACK) then return false end
   local fields = redis.pcall('HMGET', KEYS[1] .. 'put-backs:' .. id, 'count', 'reason')
   return { tonumber(fields[1]) or 0, fields[2] or '' }
 end

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  epoch     the leader's; "" for a caller that does not lead
 
 Returns  {handled, next_due_ms}
-         handled      how many due members were handled, see lib/follow_up_budget
+         handled      how many due members were handled, see lib/work
          next_due_ms  from now until something is due, 0 when something is, -1 when nothing is scheduled
 ]]
 --- @include lib/epoch

@@ -10,7 +10,7 @@ ARGV[2...]         what readers know, at most 100 times:
          state     as it was last returned, or ""
          spawned   as it was last returned; -1 if children do not matter
 
-Returns  {page, ...}  for the first of them, as far as the budget goes. A page is {} when nothing is new, and the mailbox
+Returns  {page, ...}  for the first of them, up to about 256 KiB. A page is {} when nothing is new, and the mailbox
          then gets the id after the next change. Otherwise it is {state, spawned, {item, ...}}:
          state     s, f or c: it has ended, and these are its last items | r it has not, or has more items |
                    missing | gap: the item after `position` was deleted, or the output is shorter than that
@@ -21,7 +21,7 @@ The record of an unfinished task gets the flag f, so that its end and its spawns
 --- @include tasks/lib/record
 --- @include lib/sizes
 local SLICE, SLICES_MAX, READERS_TTL_MS = 4, 64, 60000
-local budget = PAGE_BYTES
+local bytes_left = PAGE_BYTES
 local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS[1] .. 'lease')
 -- first, as Redis allows it at maxmemory: output can be read when Redis is full
 if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
@@ -33,9 +33,9 @@ local function read_items(key, position, last)
     for number = position + #items + 1, math.min(last, position + #items + SLICE) do
       numbers[#numbers + 1] = number
     end
-    if #numbers == 0 or budget <= 0 then break end
+    if #numbers == 0 or bytes_left <= 0 then break end
     for _, item in ipairs(redis.call('HMGET', key, unpack(numbers))) do
-      items[#items + 1], budget = item or '', budget - #(item or '') - 128
+      items[#items + 1], bytes_left = item or '', bytes_left - #(item or '') - 128
     end
   end
   return items
@@ -51,11 +51,11 @@ local function read_page(id, position, known_state, known_spawned)
       return { 'gap', spawned, items }
     end
     local has_ended = string.find('sfc', task.state, 1, true)
-    if may_write and not has_ended and not string.find(task.flags, FLAG.HAS_OUTPUT, 1, true) then
+    if may_write and not has_ended and not has_flag(task, FLAG.HAS_OUTPUT) then
       add_flag(task, FLAG.HAS_OUTPUT)
       redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
     end
-    items, budget = read_items(key, position, last), budget - #task.text
+    items, bytes_left = read_items(key, position, last), bytes_left - #task.text
     state = has_ended and position + #items == last and task.state or 'r'
     if spawned >= 0 then
       spawned = tonumber(redis.pcall('HLEN', KEYS[1] .. 'spawned:' .. id)) or 0
@@ -74,6 +74,6 @@ local pages = {}
 for at = 2, #ARGV, 4 do
   pages[#pages + 1] =
     read_page(ARGV[at], tonumber(ARGV[at + 1]), ARGV[at + 2], tonumber(ARGV[at + 3]))
-  if budget <= 0 then break end
+  if bytes_left <= 0 then break end
 end
 return pages

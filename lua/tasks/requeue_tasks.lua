@@ -82,7 +82,7 @@ for i = 2, #ARGV do
   if not task then
     results[i - 1] = redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[i]) == 1 and 'foreign'
       or 'missing'
-  elseif string.find(task.flags, FLAG.RELEASED_NEEDS, 1, true) then -- only its outcome is left, see tasks/lib/retention
+  elseif has_flag(task, FLAG.RELEASED_NEEDS) then -- only its outcome is left, see tasks/lib/retention
     results[i - 1] = 'missing'
   elseif
     not (string.find(ARG.from, task.state, 1, true) and string.find('dsfc', task.state, 1, true))
@@ -91,7 +91,7 @@ for i = 2, #ARGV do
     results[i - 1] = task.state
   else
     requeue(task)
-    local flow = string.find(task.flags, FLAG.END_PROPAGATED, 1, true) and option(task, OPTION.FLOW)
+    local flow = has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
     if option(task, OPTION.CALLBACK) then flow = nil end
     if flow and not continued[flow] then continued[flow] = continue_flow(flow, task) end
     results[i - 1] = flow and not continued[flow] and 'ok ' .. flow or 'ok'

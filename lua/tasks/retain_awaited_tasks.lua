@@ -25,7 +25,7 @@ local function handle_failure(flow, id)
   add_flag(task, FLAG.FAILURE_HANDLED)
   local flow_key = KEYS[1] .. 'flow:' .. flow
   if
-    string.find(task.flags, FLAG.FAILURE_UNHANDLED, 1, true)
+    has_flag(task, FLAG.FAILURE_UNHANDLED)
     and redis.call('HGET', flow_key, 'state') == 'running'
   then
     task.flags = string.gsub(task.flags, 'b', '')

@@ -64,7 +64,7 @@ local stopped = stored
       return true
     end
     update_ready_index(name, list)
-    budget = budget - 2.5
+    spend_work(2.5)
   end)
 if stopped then
   redis.call('HSET', key, 'reorder', cjson.encode(state))

@@ -47,7 +47,7 @@ local function move_passes(queue, lists)
     local rest = is_first and (pass - first) * (after / before) or math.min(pass - first, after)
     redis.call('ZADD', fair_key, fairness.format_pass(first + rest), tenant)
     fairness.update_index(queue, list)
-    budget = budget - 7.5
+    spend_work(7.5)
   end)
 end
 

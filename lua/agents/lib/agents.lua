@@ -19,7 +19,7 @@ offline, HASH stand-ins `<stand-in> <who> <since_ms>` by the agent that is repla
 ]]
 --- @include lib/clock
 --- @include lib/leader_event
---- @include lib/work_budget
+--- @include lib/work
 local AGENTS_MAX = 10000
 local new_revision = nil
 
@@ -124,7 +124,8 @@ end
 local function count_hosts(name)
   local alive = 0
   for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do
-    alive, budget = alive + (is_alive(worker) and 1 or 0), budget - 1
+    alive = alive + (is_alive(worker) and 1 or 0)
+    spend_work(1)
   end
   return alive
 end
@@ -167,7 +168,7 @@ end
 
 -- Returns true when this was the last worker that hosted the agent.
 local function remove_host(worker, name)
-  budget = budget - 15
+  spend_work(15)
   if remove_pair(worker, name) == 1 and not is_online(name) then
     note_offline(name, 'worker ' .. worker .. ' was its last host')
     return true

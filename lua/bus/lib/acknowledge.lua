@@ -68,7 +68,7 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
     end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
-  budget = budget - 10
+  spend_work(10)
   release_messages(group, stream, { id }, entry and tostring(size_of(entry)) or '0')
 end
 

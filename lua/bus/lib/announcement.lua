@@ -21,7 +21,7 @@ local function continue_announcement(name)
   for i = 1, #page[2], 2 do
     mark_unread(page[2][i], stream, 1)
   end
-  budget = budget - #page[2]
+  spend_work(#page[2])
   if page[1] == '0' then
     redis.call('HDEL', key, name)
   else

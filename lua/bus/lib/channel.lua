@@ -20,7 +20,7 @@ HASH bus:pending-acks:<channel>: <lane><entry> -> how many groups have not ackno
 
 Records are read once in a call and written at its end by write_channels.
 ]]
---- @include lib/work_budget
+--- @include lib/work
 local ENTRY_BYTES = 100
 local channels = {}
 
@@ -69,10 +69,13 @@ local function count_entries(channel)
   return total
 end
 
--- Returns how many entries of a channel to read at once, so that their bytes fit into the budget.
+-- Returns how many entries of a channel to read at once, so that their bytes fit into the work left.
 local function read_limit(name, wanted)
   local largest = tonumber(redis.call('HGET', KEYS[1] .. 'bus:ch:' .. name, 'largest') or 0) or 0
-  return math.max(1, math.min(wanted, 128, math.floor(budget * COMMAND_BYTES / (largest + 1))))
+  return math.max(
+    1,
+    math.min(wanted, 128, math.floor(work_left * WORK.BYTES_PER_UNIT / (largest + 1)))
+  )
 end
 
 -- Returns how much of its capacity a channel offers a lane: low ones get less, critical ones some more.

@@ -34,6 +34,6 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
     't',
     traceback
   )
-  budget = budget - 4 - (#header + #body + #traceback) / COMMAND_BYTES
+  spend_work(4 + (#header + #body + #traceback) / WORK.BYTES_PER_UNIT)
   if group ~= '' then change_counter(group, 'dead', 1) end
 end

@@ -24,7 +24,7 @@ end
 -- Drops what a removed group holds of a stream, and then what it has not read. Returns whether that was all.
 local function drop_from_stream(group, stream, work)
   local key, held = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:in-flight:' .. group
-  while work.left > 0 and budget > 0 do
+  while work.left > 0 and work_left > 0 do
     local ids, sizes, entries, amount =
       {}, {}, {}, read_limit(string.sub(stream, 2), math.min(50, work.left))
     for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', amount)) do
@@ -51,9 +51,10 @@ local function drop_from_stream(group, stream, work)
     if #ids == 0 then return true end
     remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
     record_dropped(group, stream, ids, entries)
-    work.left, budget = work.left - #ids, budget - 15
+    work.left = work.left - #ids
+    spend_work(15)
     for _, size in ipairs(sizes) do
-      budget = budget - 2 - size / COMMAND_BYTES
+      spend_work(2 + size / WORK.BYTES_PER_UNIT)
     end
     if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
       change_counter(group, 'dropped', #ids)
@@ -72,6 +73,6 @@ local function detach_group(channel, group, work)
     redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
   end
   redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
-  budget = budget - 10
+  spend_work(10)
   return true
 end

@@ -46,7 +46,7 @@ local function read_events(group, settings)
   report_gap(group)
   local key, PAGE, READ_COST = KEYS[1] .. 'events', 50, 4
   while left > 0 do
-    if budget <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
+    if work_left <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
     local amount = math.min(left, PAGE)
     local read =
       redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
@@ -56,7 +56,7 @@ local function read_events(group, settings)
     end
     local entries = read and read[1] and read[1][2] or {}
     local others = {}
-    budget = budget - READ_COST - 2 * #entries
+    spend_work(READ_COST + 2 * #entries)
     for _, entry in ipairs(entries) do
       local topic = topic_of(entry[2][2] or '')
       if topic and wants_topic(settings, topic) then

@@ -21,7 +21,7 @@ end
 -- if the next call must go on.
 local function evict_low(channel, lane, size, has_room)
   local PAGE, SCAN_MAX = read_limit(channel.name, 4), 200
-  if budget <= 0 then return nil end
+  if work_left <= 0 then return nil end
   local key, from, scanned = KEYS[1] .. 'bus:s:l' .. channel.name, '-', 0
   while scanned < SCAN_MAX and lookups_left > 0 and string.find(channel.lanes, 'l', 1, true) do
     local page = redis.call('XRANGE', key, from, '+', 'COUNT', PAGE)
@@ -38,16 +38,18 @@ local function evict_low(channel, lane, size, has_room)
         redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, 'l' .. entry[1])
         channel.entries, channel.removed = channel.entries - 1, channel.removed + 1
         channel.b = math.max(0, channel.b - size_of(entry[2]) - ENTRY_BYTES)
-        channel.filled, budget = true, budget - 20 - 3 * channel.group_count
+        channel.filled = true
+        spend_work(20 + 3 * channel.group_count)
         if has_room(channel, lane, size) then
           return true
-        elseif budget <= 0 then
+        elseif work_left <= 0 then
           return nil
         end
       end
       from = '(' .. entry[1]
     end
-    scanned, budget = scanned + #page, budget - 2 * #page
+    scanned = scanned + #page
+    spend_work(2 * #page)
     if #page < PAGE then break end
   end
   return false

@@ -11,7 +11,7 @@ ZSET bus:marker:<group>: its idle consumers block on this; a marker wakes one
 HASH bus:g:<group>: counters: taken, handled, again (redelivered), nacked, dead, dropped
 ]]
 --- @include lib/clock
---- @include lib/work_budget
+--- @include lib/work
 local LANE_RANK = { c = 0, n = 2251799813685248, l = 4503599627370496 }
 local settings_cache, counter_changes, ranks = {}, {}, {}
 

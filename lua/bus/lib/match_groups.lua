@@ -6,11 +6,11 @@ it is published to and when it is cleaned up. HASH bus:patterns has the patterns
 @a belongs to group @a, the broadcast * goes to all groups @..., the channel !g to group g; the groups of a session ~s
 are its participants.
 ]]
---- @include lib/work_budget
+--- @include lib/work
 local index_ranges, MANY_GROUPS = {}, 250 -- more are told of a message by bus/lib/announcement
 
 -- Brings a channel up to date, and returns its groups: group -> '+' or '-'. Nothing is stored for a channel without any.
--- Returns nil if the budget has ended before all new groups were added: then nothing may be published to it yet.
+-- Returns nil if the work left was used up before all new groups were added: then nothing may be published to it yet.
 local function update_channel_groups(channel, version)
   local key = KEYS[1] .. 'bus:channel-groups:' .. channel.name
   local groups, all = {}, redis.call('HGETALL', key)
@@ -25,18 +25,19 @@ local function update_channel_groups(channel, version)
     for group in pairs(matching) do
       matches = matches + 1
       if groups[group] ~= '+' then
-        is_partial = budget <= 0 and #added > 0
+        is_partial = work_left <= 0 and #added > 0
         if is_partial then break end
         for lane in string.gmatch(channel.lanes, '.') do
           redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group, '$')
         end
         added[#added + 1], added[#added + 2] = group, '+'
-        groups[group], budget = '+', budget - 1 - 2 * #channel.lanes
+        groups[group] = '+'
+        spend_work(1 + 2 * #channel.lanes)
       end
     end
     if #added > 0 then redis.call('HSET', key, unpack(added)) end
     if is_partial then return nil end
-    budget = budget - math.min(300, math.floor(matches / 3))
+    spend_work(math.min(300, math.floor(matches / 3)))
     local removed = {}
     for group, status in pairs(groups) do
       if status == '+' and not matching[group] then
@@ -76,7 +77,7 @@ local function create_lane(channel, lane, groups)
       '0',
       'MKSTREAM'
     )
-    budget = budget - 2
+    spend_work(2)
   end
   channel.lanes = channel.lanes .. lane
   redis.call('HSET', KEYS[1] .. 'bus:ch:' .. channel.name, 'lanes', channel.lanes)

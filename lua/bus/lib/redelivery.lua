@@ -46,7 +46,7 @@ end
 local function redeliver(group, settings, member)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
   local key = stream_key(stream)
-  budget = budget - 6
+  spend_work(6)
   local pending_entry = redis.pcall('XPENDING', key, group, id, id, 1)[1]
   if not pending_entry then
     redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
@@ -73,11 +73,11 @@ end
 
 local function redeliver_due(group, settings)
   local PAGE, key, moment = 32, KEYS[1] .. 'bus:in-flight:' .. group, string.format('%d', now)
-  while left > 0 and budget > 0 do
+  while left > 0 and work_left > 0 do
     local due = redis.call('ZRANGEBYSCORE', key, '-inf', moment, 'LIMIT', 0, math.min(left, PAGE))
     if #due == 0 then return end
     for _, member in ipairs(due) do
-      if budget > 0 then redeliver(group, settings, member) end
+      if work_left > 0 then redeliver(group, settings, member) end
     end
   end
 end
@@ -91,7 +91,7 @@ local function read_deferred(group, settings, lane_end, routes)
         most > 0 and redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most) or {}
       )
     do
-      if budget <= 0 then return end
+      if work_left <= 0 then return end
       redis.call('ZREM', key, member)
       route.left = route.left - 1
       if read_note(group, member).route == route.name then redeliver(group, settings, member) end

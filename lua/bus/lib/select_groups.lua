@@ -21,7 +21,7 @@ local function urgency_of(group)
     return
   end
   refresh(group)
-  budget = budget - 4
+  spend_work(4)
   local lane = string.sub(group.head or '', 1, 1)
   if group.want == '0' then
     if group.head then add_markers(group.name, 1) end
@@ -51,7 +51,7 @@ local function select_groups(from)
     add_markers(names[at], 1)
   end
   local is_new = joins or not redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer)
-  while state.at <= #names and budget > 0 do
+  while state.at <= #names and work_left > 0 do
     local name, want, route_limits =
       names[state.at], string.match(lines[state.at] or '', '(%d+)(.*)')
     if is_new and get_group_settings(name) then get_redelivery().release(name) end
@@ -63,9 +63,10 @@ local function select_groups(from)
       leave_out(state.at)
     end
     if due then state.due = math.min(math.floor(due), state.due or math.huge) end
-    state.at, budget = state.at + 1, budget - (is_new and 7 or 2)
+    state.at = state.at + 1
+    spend_work(is_new and 7 or 2)
   end
-  if state.at <= #names or budget < 250 then return cjson.encode(state) end
+  if state.at <= #names or work_left < 250 then return cjson.encode(state) end
   local selected, selected_lines = {}, {}
   for urgency, alike in ipairs(state.found) do
     for _, at in ipairs(alike) do

@@ -19,10 +19,10 @@ else as true. A tree that is invalid, longer or deeper than the limits, or that 
 false as a whole. Workers evaluate large results with coordq/work/flows/condition_eval.py, which has no limit of steps; the
 two are tested against each other.
 
-Its steps count against lib/follow_up_budget, but a condition that was begun is evaluated to its end. It is made on first use,
+Its steps count against lib/work, but a condition that was begun is evaluated to its end. It is made on first use,
 so that calls without a condition do not pay for it.
 ]]
---- @include lib/follow_up_budget
+--- @include lib/work
 local evaluate_condition = nil
 
 local function make_conditions()
@@ -220,7 +220,7 @@ local function make_conditions()
   local function decoded(result_json)
     if result_json ~= last_result then
       local success, value = pcall(cjson.decode, result_json)
-      if last_result then work_left = work_left - #result_json / BYTES_PER_WORK end
+      if last_result then spend_work(WORK.PER_TRANSITION * #result_json / BYTES_PER_WORK) end
       last_result, last_decoded, verdicts = result_json, nil, {}
       if success then last_decoded = value end
     end
@@ -236,9 +236,10 @@ local function make_conditions()
         return evaluate(cjson.decode(tree_json), result, 0)
       end)
       verdicts[tree_json] = success and steps_left >= 0 and counts_as_true(value)
-      work_left = work_left
-        - (STEPS_MAX - steps_left) / STEPS_PER_WORK
-        - #tree_json / BYTES_PER_WORK
+      spend_work(
+        WORK.PER_TRANSITION
+          * ((STEPS_MAX - steps_left) / STEPS_PER_WORK + #tree_json / BYTES_PER_WORK)
+      )
     end
     return verdicts[tree_json]
   end

@@ -5,7 +5,7 @@ Edges lead from a task to those that wait for its end: edges in its option e, th
 to its alternative (option k). Only waiting tasks can be part of a cycle, so the search follows waiting and suspended
 tasks only, and all of one distance at a time.
 
-A search for a handler's wait that exceeds lib/follow_up_budget starts again through the due member v<from><origin>, when
+A search for a handler's wait that exceeds lib/work starts again through the due member v<from><origin>, when
 the task is suspended. HASH cycle-search:<from><origin> has for each task that it has reached the one that this waits for,
 and LIST cycle-search:<from><origin>:next those whose children it has not looked at yet.
 
@@ -47,7 +47,7 @@ end
 -- of the search, and an edge may be left from before a requeue.
 local function is_current(path, links)
   local texts = load_texts(path)
-  work_left = work_left - #path / CYCLE_EDGES_PER_WORK
+  spend_work(WORK.PER_TRANSITION * #path / CYCLE_EDGES_PER_WORK)
   for at = 1, links do
     local state, parent =
       string.sub(texts[at] or '', 1, 1), texts[at + 1] and parse_record(texts[at + 1])
@@ -57,8 +57,8 @@ local function is_current(path, links)
     end
     local was_told = state == 'w'
       and parent
-      and string.find(parent.flags, FLAG.END_PROPAGATED, 1, true)
-      and not string.find(parent.flags, FLAG.RETRY_PROPAGATES, 1, true)
+      and has_flag(parent, FLAG.END_PROPAGATED)
+      and not has_flag(parent, FLAG.RETRY_PROPAGATES)
     if was_told and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', path[at + 1]) == 0 then
       return false
     end
@@ -80,13 +80,16 @@ local function find_path(from, targets, extra, on_remote)
     end
     return path
   end
-  local room = on_remote and math.ceil(math.max(work_left, 4) * CYCLE_EDGES_PER_WORK / 2) or 1e9
+  local room = on_remote
+      and math.ceil(math.max(work_left / WORK.PER_TRANSITION, 4) * CYCLE_EDGES_PER_WORK / 2)
+    or 1e9
   while #distance > 0 and tasks_seen < CYCLE_TASKS_MAX do
     local next_distance = {}
     tasks_seen = tasks_seen + #distance
     for at, text in ipairs(load_texts(distance)) do
       local function visit(child, is_remote)
-        room, work_left = room - 1, work_left - 1 / CYCLE_EDGES_PER_WORK
+        room = room - 1
+        spend_work(WORK.PER_TRANSITION / CYCLE_EDGES_PER_WORK)
         if is_remote then return on_remote and on_remote(child, extend({}, distance[at])) end
         local path = targets[child] and not found and extend({ child }, distance[at])
         if path and (not on_remote or is_current(path, #path - 1)) then found = path end
@@ -130,18 +133,20 @@ local function continue_long_search(name, is_waiting, probe_sender)
     while at and at ~= '' and #ids < PATH_MAX do
       ids[#ids + 1], at = at, redis.call('HGET', key, at)
     end
-    work_left, ids[#ids] = work_left - #ids / CYCLE_EDGES_PER_WORK, string.sub(name, 1, 22)
+    spend_work(WORK.PER_TRANSITION * #ids / CYCLE_EDGES_PER_WORK)
+    ids[#ids] = string.sub(name, 1, 22)
     return ids
   end
   skipped = is_waiting and tonumber(skipped or '')
   local id = skipped and redis.call('LINDEX', key .. ':next', 0)
   while id and not path and work_left > 0 do
     local text, room =
-      redis.call('MGET', KEYS[1] .. 't:' .. id)[1], math.ceil(work_left * CYCLE_EDGES_PER_WORK / 2)
+      redis.call('MGET', KEYS[1] .. 't:' .. id)[1],
+      math.ceil(work_left / WORK.PER_TRANSITION * CYCLE_EDGES_PER_WORK / 2)
     local read = text
       and string.find(text, '^[wp]')
       and each_child(id, text, function(child, is_remote)
-        work_left = work_left - 1 / CYCLE_EDGES_PER_WORK
+        spend_work(WORK.PER_TRANSITION / CYCLE_EDGES_PER_WORK)
         if is_remote then return probe_sender(behind, search)(child, path_from(id)) end
         local ids = child == origin and not path and path_from(id)
         if ids and is_current({ origin, unpack(ids) }, math.min(#ids, PATH_MAX - 1)) then
@@ -151,7 +156,8 @@ local function continue_long_search(name, is_waiting, probe_sender)
           redis.call('RPUSH', key .. ':next', child)
         end
       end, skipped, room)
-    skipped, work_left = read == room and skipped + read or 0, work_left - 2 / CYCLE_EDGES_PER_WORK
+    skipped = read == room and skipped + read or 0
+    spend_work(WORK.PER_TRANSITION * 2 / CYCLE_EDGES_PER_WORK)
     if skipped == 0 then redis.call('LPOP', key .. ':next') end
     id = redis.call('LINDEX', key .. ':next', 0)
   end

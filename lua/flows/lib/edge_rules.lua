@@ -73,6 +73,6 @@ end
 -- Returns how the task of a record has ended, in the letters above.
 local function ending_of(task)
   if task.state ~= STATE.CANCELLED then return task.state end
-  if string.find(task.flags, FLAG.SKIPPED, 1, true) then return 'o' end
-  return string.find(task.flags, FLAG.PARENT_FAILED, 1, true) and 'u' or 'c'
+  if has_flag(task, FLAG.SKIPPED) then return 'o' end
+  return has_flag(task, FLAG.PARENT_FAILED) and 'u' or 'c'
 end

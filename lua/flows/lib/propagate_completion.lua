@@ -3,7 +3,7 @@ flows/lib/propagate_completion: tells the end of a task to the tasks that wait f
 
 tasks/lib/finalize_task collects ended tasks that have children or a flow, and `propagate_completions()` does the rest:
 it fires edges (flows/lib/edge_rules), releases children, ends those that shall not run, and updates the flow's counters. It
-works in rounds and never recursively. When lib/follow_up_budget is used up, the due member e<id> continues at once,
+works in rounds and never recursively. When lib/work is used up, the due member e<id> continues at once,
 and HASH edge-progress stores how far it had come: "<edges done> <status><verdicts>". The status is a capital for a failure:
 its flow does not end before it is known whether that was handled, and counts it in the field undecided.
 Status l is for edges that were added to children:<id> after the end of a step was propagated. They change no counter of
@@ -56,11 +56,10 @@ local function make_flows()
       end
       found[#found + 1] = texts
     end
-    if string.find(task.flags, FLAG.HAS_CHILDREN, 1, true) then
+    if has_flag(task, FLAG.HAS_CHILDREN) then
       found[#found + 1] = KEYS[1] .. 'children:' .. task.id
     end
-    local first = string.find(task.flags, FLAG.RUNS_AS_FALLBACK, 1, true)
-      and option(task, OPTION.FALLBACK_FOR)
+    local first = has_flag(task, FLAG.RUNS_AS_FALLBACK) and option(task, OPTION.FALLBACK_FOR)
     first = first and load_record(first)
     if first then edge_sources_of(first, found) end
     return found
@@ -91,11 +90,13 @@ local function make_flows()
     local sources = parent.task and not parent.late and edge_sources_of(parent.task, {})
       or { KEYS[1] .. 'children:' .. (parent.late or parent.id) }
     if #sources == 0 then return true end
-    local texts, more = read_page(sources, parent.edges_done, math.ceil(work_left))
+    local texts, more =
+      read_page(sources, parent.edges_done, math.ceil(work_left / WORK.PER_TRANSITION))
     for _, text in ipairs(texts) do
       if work_left <= 0 then return false end -- conditions have used it up
       local edge = resolver.parse_edge(text, parent)
-      parent.edges_done, work_left = parent.edges_done + 1, work_left - 1
+      parent.edges_done = parent.edges_done + 1
+      spend_work(WORK.PER_TRANSITION)
       if not (parent.late and string.sub(text, 23) == 'aw') then edges[#edges + 1] = edge end -- see resume_new_waiters
       -- neither an edge for failures nor one that was removed decides about a cancelled step
       if parent.ended == 'c' and (edge.on == 's' or edge.on == 'a' and edge.policy ~= 'i') then
@@ -136,13 +137,12 @@ local function make_flows()
     local task = parent.task
     if
       parent.ended ~= 'c'
-      or string.find(task.flags, FLAG.SPAWNED_IN_FLOW, 1, true)
+      or has_flag(task, FLAG.SPAWNED_IN_FLOW)
       or option(task, OPTION.CALLBACK)
     then
       return false
     end
-    return not option(task, OPTION.FALLBACK_FOR)
-      or string.find(task.flags, FLAG.RUNS_AS_FALLBACK, 1, true) ~= nil
+    return not option(task, OPTION.FALLBACK_FOR) or has_flag(task, FLAG.RUNS_AS_FALLBACK)
   end
 
   local function count_unhandled(parent)
@@ -167,13 +167,13 @@ local function make_flows()
       count_for_flow(parent.flow, 'left', 0)
     end
     if parent.failed or is_cancelled_step(parent) then
-      if string.find(task.flags, FLAG.FAILURE_HANDLED, 1, true) then parent.is_handled = true end
+      if has_flag(task, FLAG.FAILURE_HANDLED) then parent.is_handled = true end
       if not parent.is_handled and not parent.is_passed_on then count_unhandled(parent) end
       if parent.is_handled and parent.ended == 'f' then
         count_for_flow(parent.flow, 'handled', 1)
       end
     end
-    if parent.flow == '' and string.find(task.flags, FLAG.HAS_CHILDREN, 1, true) then
+    if parent.flow == '' and has_flag(task, FLAG.HAS_CHILDREN) then
       redis.call('UNLINK', KEYS[1] .. 'children:' .. task.id)
     end
   end
@@ -369,7 +369,7 @@ local function make_flows()
         and get_waits().is_waiting_for(string.sub(edge, 1, 22), id)
         and load_record(string.sub(edge, 1, 22))
       if task and task.state == STATE.SUSPENDED then
-        work_left = work_left - 1
+        spend_work(WORK.PER_TRANSITION)
         get_waits().resume(task, nil, nil)
       end
     end
@@ -386,9 +386,7 @@ local function make_flows()
         if not parent then
           resume_new_waiters(task.id)
           redis.call('ZADD', KEYS[1] .. 'due', 'XX', now, DUE.NEXT_EDGES .. task.id)
-        elseif
-          string.find(task.flags, FLAG.RUNS_AS_FALLBACK, 1, true) and option(task, OPTION.CALLBACK)
-        then
+        elseif has_flag(task, FLAG.RUNS_AS_FALLBACK) and option(task, OPTION.CALLBACK) then
           flows.retry(parent.flow).reset_callback(load_record(task.id), '')
           count_for_flow(parent.flow, 'left', 0)
         else
@@ -398,7 +396,8 @@ local function make_flows()
       end
       if #batch > 0 then
         fire_edges(batch)
-        batch, work_left = {}, work_left - 1
+        batch = {}
+        spend_work(WORK.PER_TRANSITION)
       else
         write_flow_counts()
         if #ended_tasks == 0 then break end -- otherwise it has skipped callbacks
@@ -427,8 +426,9 @@ local function make_flows()
       if work_left <= 0 then
         return redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_RETRY .. flow)
       end
-      local _, looked_at = flows.retry(flow).next_page(math.ceil(work_left / 2)) -- the rest is for their edges
-      work_left = work_left - looked_at - 1
+      local _, looked_at =
+        flows.retry(flow).next_page(math.ceil(work_left / WORK.PER_TRANSITION / 2)) -- the rest is for their edges
+      spend_work(WORK.PER_TRANSITION * (looked_at + 1))
     end
   end
 
@@ -437,7 +437,7 @@ local function make_flows()
     for _ = 1, 100 do
       local id = task.state ~= STATE.SUCCEEDED and option(task, OPTION.FALLBACK)
       local other = id and load_record(id)
-      if not other or not string.find(other.flags, FLAG.RUNS_AS_FALLBACK, 1, true) then break end
+      if not other or not has_flag(other, FLAG.RUNS_AS_FALLBACK) then break end
       task = other
     end
     return task
@@ -489,9 +489,10 @@ local function make_flows()
   function flows.continue_cancel(flow)
     local facts =
       redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')
-    local offset, limit = facts[1] and tonumber(facts[2] or ''), math.ceil(work_left / 2)
+    local offset, limit =
+      facts[1] and tonumber(facts[2] or ''), math.ceil(work_left / WORK.PER_TRANSITION / 2)
     if not offset then return end
-    work_left = work_left - limit -- the rest is for their edges
+    spend_work(WORK.PER_TRANSITION * limit) -- the rest is for their edges
     flows.cancel_page(flow, offset, limit, facts[3] or '', 0)
   end
 
@@ -525,7 +526,7 @@ local function make_flows()
     for _, edge in ipairs(ended) do
       edges[#edges + 1] = resolver.parse_edge(edge.text, parent_from(edge.task))
     end
-    work_left = work_left - #edges
+    spend_work(WORK.PER_TRANSITION * #edges)
     for first = 1, #edges, EDGES_MAX do
       resolver.fire_edges({ unpack(edges, first, math.min(first + EDGES_MAX - 1, #edges)) })
       resolver.write_released()

@@ -50,7 +50,8 @@ local function make_edge_resolver(count_for_flow)
     if effect == 'met' and n ~= '' and n ~= '0' and (on ~= 's' or parent.ended == 's') then
       -- skipping the child costs about as much again as releasing it
       if not edge_holds(child, n, parent) then
-        effect, work_left = 'neutral', work_left - 1
+        effect = 'neutral'
+        spend_work(WORK.PER_TRANSITION)
       end
     end
     return {
@@ -167,7 +168,7 @@ local function make_edge_resolver(count_for_flow)
     if effect == 'neutral' or effect == 'skip' then return end
     if
       child.state == STATE.CANCELLED
-      and not string.find(child.flags, '[' .. FLAG.SKIPPED .. FLAG.PARENT_FAILED .. ']')
+      and not has_any_flag(child, FLAG.SKIPPED .. FLAG.PARENT_FAILED)
     then
       return
     end
@@ -256,7 +257,7 @@ local function make_edge_resolver(count_for_flow)
       if task and edge.policy == 'w' then
         get_waits().task_ended(task)
         edge.parent.is_handled = true
-      elseif task and string.find(task.flags, FLAG.HAS_PENDING_PARENTS, 1, true) then
+      elseif task and has_flag(task, FLAG.HAS_PENDING_PARENTS) then
         counted[#counted + 1] = edge -- the child was given more edges later
       elseif task then
         local pending = { of = 1, want = 0, left = 0, neutral = 0, lost = 0, skip = 0, ignored = 0 }

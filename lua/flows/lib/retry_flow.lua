@@ -29,7 +29,7 @@ local function make_retry(flow, flows)
       if not task then return false end
       if task.state == STATE.SUCCEEDED then return true end
       if string.find('dqrp', task.state, 1, true) then
-        return string.find(task.flags, FLAG.RUNS_AS_FALLBACK, 1, true) ~= nil
+        return has_flag(task, FLAG.RUNS_AS_FALLBACK)
       end
     end
     return false
@@ -39,13 +39,11 @@ local function make_retry(flow, flows)
   local function ended_by_itself(task)
     if
       not string.find('fc', task.state, 1, true)
-      or string.find(task.flags, '[' .. FLAG.SKIPPED .. FLAG.PARENT_FAILED .. ']')
+      or has_any_flag(task, FLAG.SKIPPED .. FLAG.PARENT_FAILED)
     then
       return false
     end
-    if
-      task.state == STATE.CANCELLED and string.find(task.flags, FLAG.CANCELLED_WITH_PARENT, 1, true)
-    then -- it follows the task that spawned it
+    if task.state == STATE.CANCELLED and has_flag(task, FLAG.CANCELLED_WITH_PARENT) then -- it follows the task that spawned it
       local spawner =
         redis.pcall('ZRANGEBYSCORE', KEYS[1] .. 'needed-by:' .. task.id, 0, 0, 'LIMIT', 0, 1)[1]
       spawner = spawner and load_record(spawner)
@@ -60,10 +58,7 @@ local function make_retry(flow, flows)
   -- ones. Flag a records that one of these has handled its failure; it is written here. Returns false when the budget is
   -- used up: the field edges_at of the flow says where to go on.
   local function remove_notified_edges(task)
-    if
-      not string.find(task.flags, FLAG.END_PROPAGATED, 1, true)
-      or not string.find(task.flags, FLAG.HAS_CHILDREN, 1, true)
-    then
+    if not has_flag(task, FLAG.END_PROPAGATED) or not has_flag(task, FLAG.HAS_CHILDREN) then
       return true
     end
     local progress = redis.call('HGET', KEYS[1] .. 'edge-progress', task.id)
@@ -77,7 +72,7 @@ local function make_retry(flow, flows)
       'LRANGE',
       children_key,
       first,
-      first + EDGES_PER_WORK * math.max(1, math.ceil(work_left))
+      first + EDGES_PER_WORK * math.max(1, math.ceil(work_left / WORK.PER_TRANSITION))
     )
     local was_awaited = false
     for i, edge in ipairs(edges) do
@@ -87,7 +82,7 @@ local function make_retry(flow, flows)
       if not is_kept then redis.call('LSET', children_key, first + i - 1, get_waits().NO_EDGE) end
       was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
     end
-    work_left = work_left - #edges / EDGES_PER_WORK
+    spend_work(WORK.PER_TRANSITION * #edges / EDGES_PER_WORK)
     if was_awaited and task.state ~= STATE.SUCCEEDED then
       add_flag(task, FLAG.FAILURE_HANDLED)
       redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
@@ -114,7 +109,7 @@ local function make_retry(flow, flows)
     redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     local pending_key = KEYS[1] .. 'pending-parents:' .. task.id
-    if string.find(task.flags, FLAG.HAS_PENDING_PARENTS, 1, true) then
+    if has_flag(task, FLAG.HAS_PENDING_PARENTS) then
       redis.call('HDEL', pending_key, 'neutral', 'lost', 'skip', 'ignored', 'called')
       redis.call('HSET', pending_key, 'left', redis.call('HGET', pending_key, 'of'))
     end
@@ -151,7 +146,7 @@ local function make_retry(flow, flows)
     local other = stays
       and option(task, OPTION.FALLBACK)
       and load_record(option(task, OPTION.FALLBACK))
-    if replaced(task) or other and string.find(other.flags, FLAG.RUNS_AS_FALLBACK, 1, true) then
+    if replaced(task) or other and has_flag(other, FLAG.RUNS_AS_FALLBACK) then
       redis.call('HINCRBY', key, 'failed', 1)
       redis.call('HINCRBY', key, 'handled', 1)
       return
@@ -171,7 +166,7 @@ local function make_retry(flow, flows)
 
   -- Second pass: propagates the end of tasks that have ended; the others will do so themselves.
   local function propagate_again(task)
-    if not string.find(task.flags, FLAG.RETRY_PROPAGATES, 1, true) then return end
+    if not has_flag(task, FLAG.RETRY_PROPAGATES) then return end
     local ended = string.find('sfc', task.state, 1, true)
     remove_flag(task, ended and 'y' or '[zy]')
     persist_task(task.id)

@@ -14,8 +14,7 @@ local function count_unfinished(flow, first, last)
     if not task then
       lost = lost + 1
     elseif
-      not string.find('sfc', task.state, 1, true)
-      and not string.find(task.flags, FLAG.END_PROPAGATED, 1, true)
+      not string.find('sfc', task.state, 1, true) and not has_flag(task, FLAG.END_PROPAGATED)
     then
       open = open + 1
     end

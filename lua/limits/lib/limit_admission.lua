@@ -35,12 +35,12 @@ local function get_admission()
     if not limit then return nil end
     if
       limit.concurrency > 0
-      and not limits.has_flag(task, FLAG.HOLDS_SLOTS)
+      and not has_flag(task, FLAG.HOLDS_SLOTS)
       and limits.count_held(slot) >= limit.concurrency
     then
       return limits.FOR_EVER, true
     end
-    if limits.has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
+    if has_flag(task, FLAG.HOLDS_SLOTS) then return nil end
     local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
     if
       kept > 0
@@ -50,7 +50,7 @@ local function get_admission()
     then
       return now + INVITED_MS
     end
-    if limits.has_flag(task, FLAG.PAID_LIMITS) then return nil end
+    if has_flag(task, FLAG.PAID_LIMITS) then return nil end
     if limit.rate > 0 then
       local starts, next_us = limits.free_starts(slot, limit, kept + 1)
       if starts == 0 then return math.ceil(next_us / 1000) end
@@ -65,7 +65,7 @@ local function get_admission()
   -- Returns the refusal: slot, limit, when to ask again, whether a slot is missing; nil when there is none.
   function admission.find_refusal(task)
     local known = task.flags ~= FLAG.NONE
-      and (limits.has_flag(task, FLAG.HOLDS_SLOTS) or limits.has_flag(task, FLAG.PAID_LIMITS))
+      and (has_flag(task, FLAG.HOLDS_SLOTS) or has_flag(task, FLAG.PAID_LIMITS))
     for _, slot in ipairs(limits.slots_of(task)) do
       local limit = own_limit(task, slot)
       if refused_until[slot] and not known then return slot, limit, refused_until[slot] end
@@ -80,7 +80,7 @@ local function get_admission()
     local holds, pays = false, false
     for _, slot in ipairs(limits.slots_of(task)) do
       local limit = own_limit(task, slot)
-      if limit and limit.concurrency > 0 and not limits.has_flag(task, FLAG.HOLDS_SLOTS) then
+      if limit and limit.concurrency > 0 and not has_flag(task, FLAG.HOLDS_SLOTS) then
         local birth = tonumber(string.sub(task.id, 1, 9), 32) or 0
         redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, string.format('%.0f', birth), task.id)
         holds = true
@@ -90,8 +90,8 @@ local function get_admission()
       end
       if
         limit
-        and not limits.has_flag(task, FLAG.PAID_LIMITS)
-        and not limits.has_flag(task, FLAG.HOLDS_SLOTS)
+        and not has_flag(task, FLAG.PAID_LIMITS)
+        and not has_flag(task, FLAG.HOLDS_SLOTS)
       then
         if limit.rate > 0 then limits.use_start(slot, limit) end
         if limit.budget > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
@@ -150,7 +150,7 @@ local function get_admission()
     local competitors = { task }
     for _, id in ipairs(redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, COMPETITORS_MAX - 1)) do
       local competitor = admitted[id] or load_record(id) or limits.shared().load_permit(id)
-      if competitor and not limits.has_flag(competitor, FLAG.CANCEL_REQUESTED) then
+      if competitor and not has_flag(competitor, FLAG.CANCEL_REQUESTED) then
         competitors[#competitors + 1] = competitor
       end
     end
@@ -190,7 +190,7 @@ local function get_admission()
       cancel_task(chosen, 'limit ' .. slot .. ' gave its slot to another task')
       return nil
     end
-    local held = limits.has_flag(chosen, FLAG.HOLDS_SLOTS)
+    local held = has_flag(chosen, FLAG.HOLDS_SLOTS)
     cancel_waiting(chosen, slot, 'gave-way')
     return chosen == task and 'gone' or held and 'free' or nil
   end

@@ -25,7 +25,7 @@ starts does not hold up others. Flag i: it has reported what it spends, so its d
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
 --- @include shards/lib/outbox
---- @include lib/follow_up_budget
+--- @include lib/work
 local limits_module = nil
 
 local function get_limits()
@@ -39,10 +39,6 @@ local function get_limits()
 
   local function key(kind, slot)
     return KEYS[1] .. kind .. slot
-  end
-
-  function limits.has_flag(task, flag)
-    return task.flags ~= FLAG.NONE and string.find(task.flags, flag, 1, true) ~= nil
   end
 
   -- Returns what a command finds; nil when the key is of another type.
@@ -119,7 +115,7 @@ local function get_limits()
   end
 
   function limits.cost_of(task)
-    return limits.has_flag(task, FLAG.REPORTED_SPENDING) and 0
+    return has_flag(task, FLAG.REPORTED_SPENDING) and 0
       or tonumber(option(task, OPTION.COST) or '1')
   end
 
@@ -300,7 +296,7 @@ local function get_limits()
     )
     local later = now + (room == WAKE_MAX and LATE_MS / 5 or LATE_MS) -- there may be room for more
     if room <= 0 then return 0, FOR_EVER end
-    if first and limits.has_flag(first, FLAG.PAID_LIMITS) then return 1, later end -- it has paid already
+    if first and has_flag(first, FLAG.PAID_LIMITS) then return 1, later end -- it has paid already
     if limit.rate > 0 then
       local starts, next_us = limits.free_starts(slot, limit, WAKE_MAX)
       local next_ms = math.ceil(next_us / 1000)
@@ -349,7 +345,7 @@ local function get_limits()
     local head = redis.call('LINDEX', key_of_list, 0)
     if not head or older(entry, head) then return push_ready(task.queue, list, { entry }, true) end
     local first = redis.call('LRANGE', key_of_list, 0, AHEAD_MAX)
-    work_left = work_left - #first / 50
+    spend_work(WORK.PER_TRANSITION * #first / 50)
     wake_workers(task.queue, list, 1)
     for _, other in ipairs(first) do
       if older(entry, other) then
@@ -372,7 +368,7 @@ local function get_limits()
         found = found + 1
       end
     end
-    work_left = work_left - #popped / 2
+    spend_work(WORK.PER_TRANSITION * #popped / 2)
     return #popped / 2, found
   end
 
@@ -394,7 +390,8 @@ local function get_limits()
     local room, later = limits.free_places(slot, first)
     limits.first_waiting = limits.first_waiting or first
     while room > 0 do
-      local popped, found = move_back(slot, math.min(room, math.max(1, math.floor(work_left))))
+      local popped, found =
+        move_back(slot, math.min(room, math.max(1, math.floor(work_left / WORK.PER_TRANSITION))))
       room = popped == 0 and 0 or room - found
       if room > 0 and work_left <= 0 then
         room, later = 0, now
@@ -453,7 +450,7 @@ local function get_limits()
     if not has_budget(task) then return end
     local units, refund =
       raise_total(task, fence, total),
-      limits.has_flag(task, FLAG.PAID_LIMITS) and limits.cost_of(task) or 0
+      has_flag(task, FLAG.PAID_LIMITS) and limits.cost_of(task) or 0
     local paid_ms = refund > 0 and (budget_field(task, 'paid') or tonumber(task.since))
     add_flag(task, FLAG.REPORTED_SPENDING)
     for _, slot in ipairs(limits.slots_of(task)) do
@@ -465,8 +462,8 @@ local function get_limits()
   -- A run ends, and the next one does not pay again: notes the period to which a later report gives the cost back.
   function limits.keep_paid(task)
     if
-      not limits.has_flag(task, FLAG.PAID_LIMITS)
-      or limits.has_flag(task, FLAG.REPORTED_SPENDING)
+      not has_flag(task, FLAG.PAID_LIMITS)
+      or has_flag(task, FLAG.REPORTED_SPENDING)
       or not has_budget(task)
     then
       return
@@ -476,8 +473,8 @@ local function get_limits()
 
   -- Releases the slots of a claim that has ended. keep_paid: the task will run again at no further cost.
   function limits.release(task, keep_paid)
-    local held = limits.has_flag(task, FLAG.HOLDS_SLOTS)
-    if not keep_paid and limits.has_flag(task, FLAG.HAS_BUDGET) then
+    local held = has_flag(task, FLAG.HOLDS_SLOTS)
+    if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
     remove_flag(task, keep_paid and 'h' or '[hg]')
@@ -506,7 +503,7 @@ local function get_limits()
 
   -- The due member h<id> was reached and nobody has started the task: it will need slots again.
   function limits.stop_keeping(task)
-    if task.state ~= STATE.READY or not limits.has_flag(task, FLAG.HOLDS_SLOTS) then return end
+    if task.state ~= STATE.READY or not has_flag(task, FLAG.HOLDS_SLOTS) then return end
     limits.release(task, true)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     add_event(task.id, 'limit-slots-released', task)

@@ -93,7 +93,7 @@ end
 
 function shared.save_permit(task)
   redis.call('SET', key('permit:', task.id), format_request(task, task.options))
-  if limits.has_flag(task, FLAG.HOLDS_SLOTS) then return check_later(task.id) end
+  if has_flag(task, FLAG.HOLDS_SLOTS) then return check_later(task.id) end
   redis.call('PEXPIRE', key('permit:', task.id), ASK_AGAIN_MS) -- only for a call that is repeated
 end
 
@@ -204,12 +204,12 @@ end
 -- Returns the slots for which a task needs a permit.
 function shared.permit_slots(task)
   local slots = {}
-  for _, slot in ipairs(limits.has_flag(task, FLAG.HOLDS_SLOTS) and {} or limits.slots_of(task)) do
+  for _, slot in ipairs(has_flag(task, FLAG.HOLDS_SLOTS) and {} or limits.slots_of(task)) do
     local limit = limits.get(slot)
     if
       limit
       and limit.is_remote
-      and (limit.concurrency > 0 or not limits.has_flag(task, FLAG.PAID_LIMITS))
+      and (limit.concurrency > 0 or not has_flag(task, FLAG.PAID_LIMITS))
     then
       slots[#slots + 1] = slot
     end
@@ -325,7 +325,7 @@ end
 handlers['check-permit'] = function(id, ticket)
   local task = load_record(id)
   if
-    task and limits.has_flag(task, FLAG.HOLDS_SLOTS)
+    task and has_flag(task, FLAG.HOLDS_SLOTS)
     or redis.call('EXISTS', key('permit-request:', id)) == 1
   then
     return

@@ -13,13 +13,11 @@ end
 -- task: read from its record. Returns what tasks/cancel_task returns; the caller writes counters and events.
 local function cancel_task(task, reason)
   if task.state == STATE.RUNNING then
-    if not string.find(task.flags, FLAG.CANCEL_REQUESTED, 1, true) then
+    if not has_flag(task, FLAG.CANCEL_REQUESTED) then
       task.flags = (task.flags == FLAG.NONE and '' or task.flags) .. 'x'
       redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
       add_event(task.id, 'cancelling', task, reason)
-      if string.find(task.flags, FLAG.NEEDS_OTHERS, 1, true) then
-        get_retention().cancel_children(task)
-      end
+      if has_flag(task, FLAG.NEEDS_OTHERS) then get_retention().cancel_children(task) end
     end
     request_cancel(task, reason)
     return { 'requested', task.worker }

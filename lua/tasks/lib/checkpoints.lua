@@ -16,7 +16,7 @@ HASH checkpoint:<id>, which exists while the record has the flag s:
   w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)
-  return task.flags ~= FLAG.NONE and string.find(task.flags, FLAG.HAS_CHECKPOINT, 1, true) ~= nil
+  return has_flag(task, FLAG.HAS_CHECKPOINT)
 end
 
 -- Returns whether the field is new. The caller writes the record.

@@ -81,7 +81,7 @@ local function clean_up_options(task)
   end
   local made_by = option(task, OPTION.SCHEDULE)
   if made_by then update_schedule_run(task, string.match(made_by, '^[^@]*'), task.state) end
-  if string.find(task.flags, '[' .. FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED .. ']') then
+  if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
     redis.call('SREM', KEYS[1] .. 'cancels', task.id)
   end
 end
@@ -117,9 +117,9 @@ end
 
 -- Whether children or a flow have to be told of the task's end.
 local function has_dependents(task)
-  if string.find(task.flags, FLAG.END_PROPAGATED, 1, true) then return false end
+  if has_flag(task, FLAG.END_PROPAGATED) then return false end
   return string.find(task.options, ' ' .. OPTION.FLOW .. '=', 1, true) ~= nil
-    or string.find(task.flags, FLAG.HAS_CHILDREN, 1, true) ~= nil
+    or has_flag(task, FLAG.HAS_CHILDREN)
 end
 
 local function note_ended(task, outcome)
@@ -131,12 +131,7 @@ end
 -- state: s, f or c. outcome: JSON for the record's last line. The caller has removed the task from where it
 -- was (lease, ready list, due), and has changed nothing else.
 local function end_task(task, state, outcome, detail)
-  if
-    task.flags ~= FLAG.NONE
-    and string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']')
-  then
-    get_limits().release(task)
-  end
+  if has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then get_limits().release(task) end
   forget_put_backs(task)
   local plain = task.options == '' and task.flags == FLAG.NONE
   local dependents = not plain and has_dependents(task)
@@ -144,8 +139,8 @@ local function end_task(task, state, outcome, detail)
     note_ended(task, outcome)
   elseif
     not plain
-    and string.find(task.flags, FLAG.HAS_CHILDREN, 1, true)
-    and not string.find(task.flags, FLAG.RETRY_PROPAGATES, 1, true)
+    and has_flag(task, FLAG.HAS_CHILDREN)
+    and not has_flag(task, FLAG.RETRY_PROPAGATES)
   then
     ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
   end
@@ -154,14 +149,8 @@ local function end_task(task, state, outcome, detail)
   if state == 's' and has_checkpoint(task) then delete_checkpoint(task) end
   local text = format_record(task, store_outcome(task, outcome))
   if not plain then clean_up_options(task) end
-  local in_flow = not plain
-    and string.find(task.flags, FLAG.END_PROPAGATED, 1, true)
-    and option(task, OPTION.FLOW)
-  local linked = task.flags ~= FLAG.NONE
-    and string.find(
-      task.flags,
-      '[' .. FLAG.NEEDED_BY_OTHERS .. FLAG.NEEDS_OTHERS .. FLAG.PURGED .. ']'
-    )
+  local in_flow = not plain and has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
+  local linked = has_any_flag(task, FLAG.NEEDED_BY_OTHERS .. FLAG.NEEDS_OTHERS .. FLAG.PURGED)
   if state ~= 'f' then ended_ids[#ended_ids + 1] = task.id end
   if state == 'f' then
     add_dead_letter(task, text)
@@ -170,7 +159,7 @@ local function end_task(task, state, outcome, detail)
   else
     write_expiring_record(task, text, result_ttl_ms(task, text))
   end
-  if linked and string.find(task.flags, '[' .. FLAG.NEEDS_OTHERS .. FLAG.PURGED .. ']') then
+  if linked and has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED) then
     if state == 'c' then get_retention().cancel_children(task) end
     get_retention().review(task.id)
   end
@@ -181,14 +170,12 @@ local function end_task(task, state, outcome, detail)
       { task.id .. '\n' .. (state == 's' and text or format_record(task, outcome)) }
     )
   end
-  if task.flags ~= FLAG.NONE and string.find(task.flags, FLAG.HAS_OUTPUT, 1, true) then
-    wake_readers(task.id)
-  end
+  if has_flag(task, FLAG.HAS_OUTPUT) then wake_readers(task.id) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)
   add_event(
     task.id,
-    dependents and string.find(task.flags, FLAG.SKIPPED, 1, true) and 'skipped' or what,
+    dependents and has_flag(task, FLAG.SKIPPED) and 'skipped' or what,
     task,
     detail
   )
@@ -202,9 +189,9 @@ end
 -- Returns true when a task that would run again has ended instead, because it was cancelled or its total
 -- timeout passed while it ran. message: for the record of a cancelled task.
 local function end_if_cancelled(task, message)
-  if string.find(task.flags, FLAG.CANCEL_REQUESTED, 1, true) then
+  if has_flag(task, FLAG.CANCEL_REQUESTED) then
     end_task(task, STATE.CANCELLED, reason_json('cancelled', message), 'cancelled')
-  elseif string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true) then
+  elseif has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then
     end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')
   else
     return false

@@ -18,15 +18,15 @@ Members of ZSET due, scored in milliseconds:
   f<flow>   the cancel of a flow goes on, see flows/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see tasks/lib/retention
 
-Every claim handles as many as lib/follow_up_budget allows, and the supervisor does the same when nobody claims. Returns when
+Every claim handles as many as lib/work allows, and the supervisor does the same when nobody claims. Returns when
 the next one is due, or nil, and how many were handled.
 ]]
 --- @include tasks/lib/suspend
 --- @include tasks/lib/cancel
 -- Returns how many members were handled.
 local function run_due()
-  local WORK_MIN = 10 -- also after outcomes that have used up the budget
-  work_left = math.max(work_left, WORK_MIN)
+  local WORK_MIN = 10 * WORK.PER_TRANSITION -- also after outcomes that have left no work
+  set_work_left(math.max(work_left, WORK_MIN))
 
   local function promote_one(task)
     if task.options ~= '' and option(task, OPTION.WAITS_FOR) then -- a step that only had to wait
@@ -85,10 +85,10 @@ local function run_due()
     local key = KEYS[1] .. 'pending-parents:' .. id
     local facts = redis.call('HMGET', key, 'rivals', 'called')
     local unneeded, first = facts[1] or '', tonumber(facts[2] or 0) or 0
-    local last = math.min(first + math.ceil(work_left), #unneeded / 22)
+    local last = math.min(first + math.ceil(work_left / WORK.PER_TRANSITION), #unneeded / 22)
     for at = first, last - 1 do
       local task = load_record(string.sub(unneeded, 22 * at + 1, 22 * at + 22))
-      work_left = work_left - 1
+      spend_work(WORK.PER_TRANSITION)
       if task and not string.find('sfc', task.state, 1, true) then
         cancel_task(task, 'task ' .. id .. ' did not wait for it')
       end
@@ -146,13 +146,20 @@ local function run_due()
     end
   end
 
-  local members =
-    redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, math.ceil(work_left))
+  local members = redis.call(
+    'ZRANGEBYSCORE',
+    KEYS[1] .. 'due',
+    '-inf',
+    now,
+    'LIMIT',
+    0,
+    math.ceil(work_left / WORK.PER_TRANSITION)
+  )
   for handled, member in ipairs(members) do
     -- an earlier member may have removed it
     if redis.call('ZREM', KEYS[1] .. 'due', member) == 1 then handle(member) end
     propagate_completions()
-    work_left = work_left - 1
+    spend_work(WORK.PER_TRANSITION)
     if work_left <= 0 then return handled end
   end
   return #members

@@ -92,6 +92,15 @@ local function outcome_of(task)
   return stop < #task.text and string.sub(task.text, stop + 2) or nil
 end
 
+local function has_flag(task, flag)
+  return task.flags ~= FLAG.NONE and string.find(task.flags, flag, 1, true) ~= nil
+end
+
+-- Returns whether the task has one of several flags, which the caller joins with `..`.
+local function has_any_flag(task, flags)
+  return task.flags ~= FLAG.NONE and string.find(task.flags, '[' .. flags .. ']') ~= nil
+end
+
 local function add_flag(task, letter)
   if task.flags == FLAG.NONE then
     task.flags = letter

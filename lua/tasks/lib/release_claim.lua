@@ -18,19 +18,15 @@ local REASON_BY_EVENT = {
 
 -- task: read from its record, in state r, already removed from lease. what: the event's name.
 local function release_claim(task, what, crashed)
-  work_left = work_left
-    - (string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']') and 3 or 1.5)
-    - #task.text / 16384
+  local transitions = has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) and 3 or 1.5
+  spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
   change_counter(task.queue, 'running', -1)
   task.attempt = math.max(0, task.attempt - 1)
   local was_waiting = remove_flag(task, FLAG.WAITING_SUSPECT)
   if crashed and not was_waiting then task.crashes = task.crashes + 1 end
   local fence, worker = task.fence, task.worker
-  if string.find(task.flags, FLAG.PAID_LIMITS, 1, true) then get_limits().keep_paid(task) end
-  if
-    what == 'released'
-    and string.find(task.flags, '[' .. FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS .. ']')
-  then
+  if has_flag(task, FLAG.PAID_LIMITS) then get_limits().keep_paid(task) end
+  if what == 'released' and has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then
     get_limits().release(task, true)
   end
   task.fence = '0'
@@ -47,9 +43,7 @@ local function release_claim(task, what, crashed)
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
-    if string.find(task.flags, FLAG.HOLDS_SLOTS, 1, true) then
-      get_limits().keep_for_a_minute(task)
-    end
+    if has_flag(task, FLAG.HOLDS_SLOTS) then get_limits().keep_for_a_minute(task) end
     add_event(task.id, what, task, fence .. ' ' .. worker)
   end
 end

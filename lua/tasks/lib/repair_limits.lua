@@ -16,7 +16,7 @@ local function repair_limit_slots(slot)
       not has_permit
       and not (
         task
-        and get_limits().has_flag(task, FLAG.HOLDS_SLOTS)
+        and has_flag(task, FLAG.HOLDS_SLOTS)
         and (task.state == STATE.RUNNING or task.state == STATE.READY)
       )
     then
@@ -36,7 +36,7 @@ end
 
 -- A task that holds slots must be listed by each of its limits that has slots.
 local function repair_slot_holder(task)
-  if not get_limits().has_flag(task, FLAG.HOLDS_SLOTS) then return end
+  if not has_flag(task, FLAG.HOLDS_SLOTS) then return end
   if task.state == STATE.READY and not zset_has('due', 'h' .. task.id) then
     report_problem(task.id, task, 'its reserved limit slots had no expiry', 'expiry set', function()
       get_limits().keep_for_a_minute(task)

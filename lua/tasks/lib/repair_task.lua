@@ -20,7 +20,7 @@ local function repair_running(task)
       release_claim(task, 'released', false)
     end)
   elseif
-    string.find(task.flags, '[' .. FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED .. ']')
+    has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED)
     and redis.call('SISMEMBER', KEYS[1] .. 'cancels', task.id) == 0
   then
     report_problem(task.id, task, 'its cancel request was missing', 'requested again', function()
@@ -38,7 +38,7 @@ local function repair_scheduled(task)
 end
 
 local function repair_failed(task)
-  if zset_has('dead', task.id) or string.find(task.flags, FLAG.PURGED, 1, true) then return end
+  if zset_has('dead', task.id) or has_flag(task, FLAG.PURGED) then return end
   report_problem(task.id, task, 'a dead letter that was not listed', 'listed', function()
     redis.call('ZADD', KEYS[1] .. 'dead', task.since, task.id)
   end)
@@ -63,7 +63,7 @@ end
 
 local function repair_total_timeout(task)
   local total_ms = option(task, OPTION.TOTAL_TIMEOUT)
-  if not total_ms or string.find(task.flags, FLAG.TOTAL_TIMEOUT_PASSED, 1, true) then return end
+  if not total_ms or has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then return end
   if zset_has('due', 'y' .. task.id) then return end
   report_problem(
     task.id,

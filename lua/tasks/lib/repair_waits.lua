@@ -24,10 +24,7 @@ local function will_propagate(id)
     local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
     return state == 'building' or state == 'staged'
   end
-  if
-    not string.find('sfc', task.state, 1, true)
-    or string.find(task.flags, FLAG.RETRY_PROPAGATES, 1, true)
-  then
+  if not string.find('sfc', task.state, 1, true) or has_flag(task, FLAG.RETRY_PROPAGATES) then
     return true
   end
   local other = task.state == STATE.FAILED and option(task, OPTION.FALLBACK)
@@ -48,10 +45,7 @@ local function repair_wait_for_tasks(task, wait)
     local id, other = wait.ids[at], load_record(wait.ids[at])
     if other and not string.find('sfc', other.state, 1, true) then
       open = open + 1
-      if
-        not has_edge(id, task.id .. 'aw')
-        or not string.find(other.flags, FLAG.HAS_CHILDREN, 1, true)
-      then
+      if not has_edge(id, task.id .. 'aw') or not has_flag(other, FLAG.HAS_CHILDREN) then
         report_problem(
           task.id,
           task,
@@ -65,7 +59,7 @@ local function repair_wait_for_tasks(task, wait)
     elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
       open = open + 1
     elseif
-      other and string.find(other.flags, FLAG.RETRY_PROPAGATES, 1, true)
+      other and has_flag(other, FLAG.RETRY_PROPAGATES)
       or redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1
     then
       propagating = propagating + 1
@@ -142,7 +136,7 @@ local function repair_waiting(task)
   elseif not flow and not zset_has('waiting', task.id) then
     fail_orphan(task, 'it waited for a missing task')
   elseif
-    string.find(task.flags, FLAG.HAS_PENDING_PARENTS, 1, true)
+    has_flag(task, FLAG.HAS_PENDING_PARENTS)
     and redis.call('EXISTS', KEYS[1] .. 'pending-parents:' .. task.id) == 0
   then
     fail_orphan(task, 'its dependency counters were missing')

@@ -16,18 +16,18 @@ soon as it is not needed; c it was cancelled with the task that spawned it; e it
 released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-unsaved records any more: as far as lib/follow_up_budget allows, and the due member s<id> continues.
+unsaved records any more: as far as lib/work allows, and the due member s<id> continues.
 
 A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox keep them in step.
 ]]
 --- @include shards/lib/outbox
---- @include lib/follow_up_budget
+--- @include lib/work
 local retention_module = nil
 
 -- text: its record. A large result that somebody waits for is kept as long as the message in the mailbox.
 local function result_ttl_ms(task, text)
   local least_s = task.mailbox ~= '-' and string.find(text, '\n@%d') and 60 or 5
-  local has_steps = task.flags ~= FLAG.NONE and string.find(task.flags, FLAG.HAS_STEPS, 1, true)
+  local has_steps = has_flag(task, FLAG.HAS_STEPS)
   return 1000
     * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or has_steps and 86400 or 600))
 end
@@ -60,17 +60,14 @@ local function write_expiring_record(task, text, ttl_ms)
   if task.options ~= '' then remember_given_id(task, ttl_ms) end
   if
     string.find(text, '\n@', 1, true)
-    or task.flags ~= FLAG.NONE
-      and string.find(
-        task.flags,
-        '['
-          .. FLAG.HAS_CHECKPOINT
-          .. FLAG.HAS_STEPS
-          .. FLAG.NEEDS_OTHERS
-          .. FLAG.HAS_BUDGET
-          .. FLAG.HAS_OUTPUT
-          .. ']'
-      )
+    or has_any_flag(
+      task,
+      FLAG.HAS_CHECKPOINT
+        .. FLAG.HAS_STEPS
+        .. FLAG.NEEDS_OTHERS
+        .. FLAG.HAS_BUDGET
+        .. FLAG.HAS_OUTPUT
+    )
   then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
   end
@@ -83,9 +80,6 @@ local function get_retention()
 
   local function key(kind, id)
     return KEYS[1] .. kind .. id
-  end
-  local function has_flag(task, letter)
-    return string.find(task.flags, letter, 1, true) ~= nil
   end
   local function has_ended(task)
     return string.find('sfc', task.state, 1, true) ~= nil
@@ -250,10 +244,10 @@ local function get_retention()
     if not place[2] then return true end
     local first, stop = tonumber(place[1] or 0) or 0, tonumber(place[2]) or 0
     if has_ended(task) or has_flag(task, FLAG.CANCEL_REQUESTED) then
-      local last = math.min(stop, first + math.floor(work_left) + 1)
+      local last = math.min(stop, first + math.floor(work_left / WORK.PER_TRANSITION) + 1)
       for _, id in ipairs(redis.pcall('LRANGE', key('needs:', task.id), first, last - 1)) do
         cancel_child(task, id, cancel)
-        work_left = work_left - 1
+        spend_work(WORK.PER_TRANSITION)
       end
       redis.call('HSET', key('spawned:', task.id), 'cancel_at', last)
       if last < stop then return false end
@@ -264,7 +258,7 @@ local function get_retention()
 
   -- Releases a page of the tasks that `holder` needed. Returns whether none is left.
   local function release_page(holder)
-    local size = math.max(1, math.floor(work_left / 2)) -- the other half is for their reviews
+    local size = math.max(1, math.floor(work_left / WORK.PER_TRANSITION / 2)) -- the other half is for their reviews
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then
@@ -272,7 +266,7 @@ local function get_retention()
       else
         retention.review(id)
       end
-      work_left = work_left - 1
+      spend_work(WORK.PER_TRANSITION)
     end
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
   end
@@ -340,7 +334,7 @@ local function get_retention()
     local ids, wake = to_review, true
     to_review, retention.pending = {}, false
     for _, id in ipairs(ids) do
-      work_left = work_left - 1
+      spend_work(WORK.PER_TRANSITION)
       if work_left < 0 or not review_task(id, cancel) then
         continue_later(id, wake)
         wake = false

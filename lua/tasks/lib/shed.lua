@@ -1,11 +1,11 @@
 --[[
 tasks/lib/shed: makes room in a full queue by shedding less urgent tasks, see tasks/enqueue_shedding.
 ]]
-local shed_work_left = 20 -- the unit is the end of one task
+local sheds_left = 20 -- the unit is the end of one task
 local shed_samples = {} -- by queue
 
 local function shed(task, message)
-  shed_work_left = shed_work_left - 1
+  sheds_left = sheds_left - 1
   end_task(
     task,
     STATE.FAILED,
@@ -23,7 +23,7 @@ local function list_to_shed_from(queue, list)
     if length > most then
       longest, most = list .. tenant, length
     end
-    shed_work_left = shed_work_left - 0.03
+    sheds_left = sheds_left - 0.03
   end
   return longest
 end
@@ -61,11 +61,11 @@ local function read_sample(queue)
         and task.queue == queue
         and sample[string.sub(ready_list_of(task), 1, 1)]
       if level then table.insert(level.waiting, task.id) end
-      shed_work_left = shed_work_left - 0.1
+      sheds_left = sheds_left - 0.1
     end
   end
   sample.is_partial = size > FIRST + LAST or #slots > 0
-  shed_work_left = shed_work_left - 0.5 - math.min(size, FIRST + LAST) / 100
+  sheds_left = sheds_left - 0.5 - math.min(size, FIRST + LAST) / 100
   return sample
 end
 
@@ -79,7 +79,7 @@ local function shed_last(queue, level)
     table.remove(level.lists)
   end
   local task = entry and load_record(string.sub(entry, 1, 22))
-  shed_work_left = shed_work_left - 0.2
+  sheds_left = sheds_left - 0.2
   if not task or task.state ~= STATE.READY then return nil end
   local size = task_bytes(task)
   if id then
@@ -94,7 +94,7 @@ end
 
 -- Returns the bytes that were freed; false when no task is less urgent; nil when that takes another call.
 local function shed_less_urgent(group)
-  if shed_work_left <= 0 then return nil end
+  if sheds_left <= 0 then return nil end
   local sample = shed_samples[group.queue] or read_sample(group.queue)
   shed_samples[group.queue] = sample
   for priority = 3, tonumber(string.sub(group.list, 1, 1)) + 1, -1 do
@@ -102,7 +102,7 @@ local function shed_less_urgent(group)
     while level.waiting[1] or level.lists[1] do
       level.is_used = true
       local size = shed_last(group.queue, level)
-      if size or shed_work_left <= 0 then return size end
+      if size or sheds_left <= 0 then return size end
     end
     if level.is_used and sample.is_partial then return nil end -- the next sample may have more of this priority
   end
@@ -112,7 +112,7 @@ end
 -- Sheds less urgent tasks until this one fits and returns true; or sheds this one and returns false; or returns nil
 -- when the call has done enough. A queue that is above its bounds only has to stay as large as it is.
 local function shed_for_room(group, id, args, left, size)
-  if shed_work_left <= 0 then return nil end
+  if sheds_left <= 0 then return nil end
   local max_bytes = get_queue_settings(group.queue).max_bytes
   local freed = max_bytes == 0 or size <= max_bytes
   left.tasks, left.bytes = math.max(0, left.tasks), math.max(0, left.bytes)

@@ -29,7 +29,7 @@ local function take_cancelled_child(id)
   if
     not child
     or child.state ~= STATE.CANCELLED
-    or not string.find(child.flags, FLAG.CANCELLED_WITH_PARENT, 1, true)
+    or not has_flag(child, FLAG.CANCELLED_WITH_PARENT)
     or option(child, OPTION.FLOW)
   then
     return
@@ -64,12 +64,12 @@ local function spawn_child(request, create)
   local parent_id = string.sub(member, 1, 22)
   local parent = find_parent(member)
   if not parent then return { 'stale' } end
-  if string.find(parent.flags, FLAG.CANCEL_REQUESTED, 1, true) then return { 'cancelled' } end
+  if has_flag(parent, FLAG.CANCEL_REQUESTED) then return { 'cancelled' } end
   local key = KEYS[1] .. 'spawned:' .. parent_id
   local first_digest, first =
     string.match(redis.call('HGET', key, 'k:' .. name) or '', '^(%S+) (%S+)$')
   if first and first_digest ~= digest then return { 'different', first } end
-  if string.find(parent.flags, FLAG.HAS_OUTPUT, 1, true) then wake_readers(parent_id) end
+  if has_flag(parent, FLAG.HAS_OUTPUT) then wake_readers(parent_id) end
   if is_on_other_shard(parent_id) then wake_readers(id) end -- they may have looked for it already
   if is_on_other_shard(first or id) then
     if first and first ~= id then return { 'different', first } end

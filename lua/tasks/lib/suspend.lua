@@ -18,7 +18,7 @@ the result ends it; if nothing comes within its option y, it fails. What resumes
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
 --- @include tasks/lib/checkpoints
---- @include lib/follow_up_budget
+--- @include lib/work
 --- @include shards/lib/outbox
 
 local function make_waits()
@@ -51,7 +51,7 @@ local function make_waits()
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
     local fine, wait = pcall(cjson.decode, text)
-    work_left = work_left - math.floor(#text / 8192)
+    spend_work(WORK.PER_TRANSITION * math.floor(#text / 8192))
     if not fine or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
     if type(wait.id) ~= 'string' then wait.id = wait.key end
     if wait.kind == 'approval' or wait.kind == 'time' then return wait end
@@ -96,8 +96,8 @@ local function make_waits()
 
   -- Returns for how many of `amount` tasks this call adds or removes an edge.
   local function page_size(amount)
-    local size = math.min(amount, math.max(8, math.floor(2 * work_left)))
-    work_left = work_left - size / 2
+    local size = math.min(amount, math.max(8, math.floor(2 * work_left / WORK.PER_TRANSITION)))
+    spend_work(WORK.PER_TRANSITION * size / 2)
     return size
   end
 
@@ -199,7 +199,7 @@ local function make_waits()
   -- Adds an edge; flag m tells flows/lib/propagate_completion that there are children.
   function waits.add_child(parent, edge)
     redis.call('RPUSH', KEYS[1] .. 'children:' .. parent.id, edge)
-    if string.find(parent.flags, FLAG.HAS_CHILDREN, 1, true) then return end
+    if has_flag(parent, FLAG.HAS_CHILDREN) then return end
     add_flag(parent, FLAG.HAS_CHILDREN)
     redis.call('SET', KEYS[1] .. 't:' .. parent.id, format_record(parent))
   end

@@ -82,7 +82,7 @@ class PromoteResult:
     """What one call did."""
 
     count: int
-    """How many due entries were processed; see lua/lib/follow_up_budget.lua."""
+    """How many due entries were processed; see lua/lib/work.lua."""
     due_in_ms: int | None
     """Time until the next one is due; None: nothing is scheduled."""
 
