@@ -12,10 +12,9 @@ has_programs() { # has_programs FOLDER PROGRAM...
 }
 
 # shellcheck disable=SC2086 # one word for each program and package
-from_debian() (
+unpack_debian() ( # unpack_debian FOLDER "PROGRAM ..." "PACKAGE ..."
     set -eu
-    programs=$1 packages=$2 bin=$PWD/.venv/bin
-    has_programs "$bin" $programs && exit
+    target=$1 programs=$2 packages=$3
     if ! command -v apt-get >/dev/null 2>&1; then
         echo "There is no apt-get. Install $programs in another way, so that it is on PATH." >&2
         exit 1
@@ -34,8 +33,18 @@ from_debian() (
     for extra in $programs; do # newer releases have some programs in packages of their own
         case " $packages " in *" $extra"*) ;; *) apt-get "$@" download "$extra" 2>/dev/null || true ;; esac
     done
-    for package in ./*.deb; do dpkg -x "$package" package; done
+    for package in ./*.deb; do dpkg -x "$package" "$target"; done
+)
+
+# shellcheck disable=SC2086 # one word for each program
+from_debian() (
+    set -eu
+    programs=$1 packages=$2 bin=$PWD/.venv/bin
+    has_programs "$bin" $programs && exit
+    unpacked=$(mktemp -d)
+    trap 'rm -rf -- "$unpacked"' EXIT
+    unpack_debian "$unpacked" "$programs" "$packages"
     mkdir -p -- "$bin"
-    for program in $programs; do cp "package/usr/bin/$program" "$bin/"; done
+    for program in $programs; do cp "$unpacked/usr/bin/$program" "$bin/"; done
     has_programs "$bin" $programs
 )

@@ -1,7 +1,7 @@
 # Read by the other shell scripts and .ci/run, not run by itself:  . scripts/_setup.sh
 #
-# set_up EXTRAS makes .venv at the top of the checkout and installs coordq into it, in place
-# (editable), with the versions that constraints.txt names: nobody else's release breaks this one.
+# set_up GROUP makes .venv at the top of the checkout, and installs coordq (editable) and a dependency
+# group of pyproject.toml. It takes the versions in constraints.txt, so that no new release breaks it.
 # Needs Python 3.11 or newer; takes uv if it is on PATH, else venv and pip.
 # A second call does nothing until one of these files changes. Remove .venv to start over.
 #
@@ -52,6 +52,8 @@ pip_install() { # pip_install ARGUMENTS
         # uv leaves out the bytecode, and tests start thousands of processes
         uv pip install --quiet --compile-bytecode --python .venv/bin/python "$@"
     else
+        # older ones do not know dependency groups
+        .venv/bin/python -m pip install -q --disable-pip-version-check "pip>=25.1" || return 1
         # setuptools warns every editable install that it is one
         PYTHONWARNINGS=ignore .venv/bin/python -m pip install -q --disable-pip-version-check "$@"
     fi
@@ -62,7 +64,7 @@ can_install() {
     command -v uv >/dev/null 2>&1 || .venv/bin/python -m pip --version >/dev/null 2>&1
 }
 
-set_up() { # set_up EXTRAS: web or test or dev
+set_up() { # set_up GROUP: demo, docs, test or dev
     wanted="$PWD $(cksum pyproject.toml) $(cat -- "${CONSTRAINTS:-/dev/null}" | cksum)"
     for have in "$1" dev; do # dev has all of the others
         stamp=".venv/.installed-$have"
@@ -73,7 +75,7 @@ set_up() { # set_up EXTRAS: web or test or dev
     stamp=".venv/.installed-$1"
     say "Setting up .venv (once, about a minute) ..."
     can_install || make_venv "$(find_python)" || return 1
-    if ! pip_install -e ".[$1]"; then
+    if ! pip_install -e . --group "$1"; then
         say "Installing coordq into .venv failed; the lines above say why."
         return 1
     fi

@@ -29,7 +29,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYPROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT: Final = PYPROJECT["project"]
 PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
 PLATFORMS: Final = {
     "manylinux_2_28_x86_64": {"sys_platform": "linux", "platform_machine": "x86_64"},
@@ -37,8 +38,6 @@ PLATFORMS: Final = {
     "macosx_11_0_x86_64": {"sys_platform": "darwin", "platform_machine": "x86_64"},
     "macosx_11_0_arm64": {"sys_platform": "darwin", "platform_machine": "arm64"},
 }
-DEVELOPMENT_EXTRAS: Final = {"test", "lint", "docs", "dev"}
-"""`.ci/run` itself installs and uses these."""
 TEST_TOOLS: Final = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist")
 README_TESTS: Final = "tests/project/test_readme_examples.py"
 CONNECTION_TESTS: Final = ("tests/engine/test_deadline.py", "tests/engine/test_login.py")
@@ -273,9 +272,8 @@ def usual_constraints() -> Path:
 def lowest_constraints() -> str:
     """Pins coordq's own requirements to their lower bounds, and other packages as usual."""
     requirements = list(PROJECT["dependencies"])
-    for extra, lines in PROJECT["optional-dependencies"].items():
-        if extra not in DEVELOPMENT_EXTRAS:
-            requirements += lines
+    for lines in PROJECT["optional-dependencies"].values():
+        requirements += lines
     pinned = re.findall(r"(?m)^([\w.-]+)==(.+)$", usual_constraints().read_text())
     versions: dict[str, str] = {canonicalize_name(name): version for name, version in pinned}
     for name in ("pydantic-core", "importlib-metadata"):  # old releases need old ones of these
@@ -342,7 +340,9 @@ class Installer:
         constraints = self._folder / "lowest.txt"
         constraints.write_text(lowest_constraints())
         python = find_python(PYTHONS[0]) or sys.executable
-        user = self._install(python, "[test]", constraints=constraints)
+        with_extras, *tools = PYPROJECT["dependency-groups"]["test"]
+        extras = with_extras.removeprefix("coordq")
+        user = self._install(python, extras, *tools, constraints=constraints)
         # These engines use redis-py in the same way as the others.
         engines = ("-k", "not managed and not embedded and not test_redis_user")
         _run_tests(user["cwd"], README_TESTS, *CONNECTION_TESTS, "tests/conformance", *engines)
@@ -402,7 +402,7 @@ def main() -> int:
     parser.add_argument("pythons", nargs="*", default=["3.11", "3.13"], help="default: 3.11 3.13")
     parser.add_argument("--short", action="store_true", help="no extras and no other platforms")
     given = parser.parse_args()
-    extras = sorted(set(PROJECT["optional-dependencies"]) - DEVELOPMENT_EXTRAS)
+    extras = sorted(PROJECT["optional-dependencies"])
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         installer = Installer(Path(folder))
         checks: dict[str, Callable[[], None]] = {

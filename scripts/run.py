@@ -17,6 +17,8 @@ PROGRAMS: Final = {
     "failover": "chaos.drills.failover",
     "partition": "chaos.drills.partition",
     "screenshots": "dashboard.screenshots",
+    "mutate": "_mutate",
+    "bench": "benchmarks.main",
     "bench-dashboard": "dashboard.benchmark",
     "bench-calls": "benchmarks.calls.benchmark",
     "bench-neighbours": "benchmarks.calls.neighbours",

@@ -209,7 +209,7 @@ def describe_machine(redis_version: str) -> dict[str, Any]:
 
 
 def describe_conditions(redis_version: str, reps: int) -> dict[str, Any]:
-    """How the figures of `bench.py` are taken."""
+    """How the figures of `run.py bench` are taken."""
     return {
         **describe_machine(redis_version),
         "repetitions": reps,

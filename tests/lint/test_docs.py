@@ -106,9 +106,9 @@ def test_a_page_claims_only_what_can_be_checked(path: Path) -> None:
 def test_a_figure_without_conditions_is_found(claim: str) -> None:
     """The check itself: it needs both the machine and a command in the same section."""
     assert figures_without_conditions(f"{claim} on 2 cores")
-    assert figures_without_conditions(f"{claim}, by `scripts/bench.py`")
-    assert figures_without_conditions(f"{claim} on 2 cores\n## Other\n`scripts/bench.py`")
-    assert not figures_without_conditions(f"{claim} on 2 cores, by `scripts/bench.py`")
+    assert figures_without_conditions(f"{claim}, by `scripts/run.py bench`")
+    assert figures_without_conditions(f"{claim} on 2 cores\n## Other\n`scripts/run.py bench`")
+    assert not figures_without_conditions(f"{claim} on 2 cores, by `scripts/run.py bench`")
 
 
 def test_every_program_that_is_named_exists() -> None:

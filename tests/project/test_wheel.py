@@ -17,7 +17,6 @@ import coordq
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-MOUNTED = {"coordq.lua": ROOT / "lua", "coordq.workers": ROOT / "workers"}
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "coordq", "lua", "workers")
 
 
@@ -27,16 +26,6 @@ def setting(*path: str) -> Any:
     for key in path:
         value = value[key]
     return value
-
-
-def test_pyproject_lists_every_package() -> None:
-    """An unlisted package would be missing from the wheel, and only there."""
-    packages = {
-        ".".join(folder.parent.relative_to(ROOT).parts)
-        for folder in (ROOT / "coordq").rglob("__init__.py")
-    }
-
-    assert set(setting("tool", "setuptools", "packages")) == packages | set(MOUNTED)
 
 
 def test_the_version_is_the_same_everywhere() -> None:

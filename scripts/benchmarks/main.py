@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure what coordq costs and how fast it is, beside the raw limits of the same Redis.
 
 Every figure is taken --reps times, interleaved with probes of the raw limits, and printed as median
@@ -9,7 +8,6 @@ drift by a factor of two between minutes. The exit code is 1 when a goal was mis
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 from benchmarks.run import LONG, ONCE, STEPS, run
@@ -32,7 +30,3 @@ def main() -> int:
         parser.error(f"there is no benchmark {unknown[0]!r}; there are: {', '.join(STEPS)}")
     reps = options.reps or (1 if only and set(only) <= set(ONCE) else 5)
     return 0 if run(only, reps=reps, out=options.out, against=options.against) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,0 +1,32 @@
+# The fast part of ./scripts/lint. Run that once, and then: .venv/bin/pre-commit install
+# The hooks use the programs in .venv, so they have the same versions as in CI.
+repos:
+  - repo: local
+    hooks:
+      - id: ruff-check
+        name: ruff check
+        entry: .venv/bin/ruff check --fix --force-exclude
+        language: system
+        types: [python]
+      - id: ruff-format
+        name: ruff format
+        entry: .venv/bin/ruff format --force-exclude
+        language: system
+        types: [python]
+      - id: stylua
+        name: StyLua
+        entry: .venv/bin/stylua
+        language: system
+        types: [lua]
+      - id: sync-client
+        name: generate the sync client
+        entry: .venv/bin/python scripts/generate_sync_client.py
+        language: system
+        files: ^coordq/
+        pass_filenames: false
+      - id: lua-codes
+        name: generate the table of Lua codes
+        entry: .venv/bin/python scripts/generate_lua_codes.py
+        language: system
+        files: ^coordq/engine/codes\.py$
+        pass_filenames: false
