@@ -1,6 +1,6 @@
 """Changes one module in small ways, and lists the changes that no test notices.
 
-    scripts/run.py mutate coordq/base/durations.py tests/interfaces/test_cli_enqueue.py
+    scripts/run.py mutate coordq/base/durations.py tests/base/test_durations.py
 
 Cosmic Ray makes the mutants. They are tested in a copy of the checkout, so yours never changes.
 A mutant that survives shows a missing assertion, unless it behaves like the original.
